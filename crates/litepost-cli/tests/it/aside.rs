@@ -1,13 +1,10 @@
 //! Events that wait long, events that no destination takes, and changes of routing: nothing is lost, repeated or reordered.
 
 use litepost_testkit::cli::Project;
-use litepost_testkit::until;
 use rusqlite::Connection;
-use serde_json::{Value, json};
+use serde_json::json;
 
-use crate::daemon::Daemon;
-use crate::recovery::{applied, run, shop, target};
-use crate::support::column;
+use crate::recovery::{self, applied, run, target};
 
 /// A rejected statement waits until the test makes it due.
 const WAITS: &str = "retry = { first = '1h', cap = '1h' }";
@@ -19,11 +16,11 @@ pub(crate) fn route(project: &Project, keys: &str, tables: &[&str]) {
         "[app.shop]\ndatabase = 'shop.db'\n{keys}\n[app.shop.db.copy]\ntype = 'sqlite'\ntables = {tables:?}\n\
          connection = {{ path = 'copy.db' }}\n"
     );
-    project.write("litepost.toml", text);
+    project.configure(&text);
 }
 
 fn routed(keys: &str, tables: &[&str]) -> Project {
-    let project = shop("");
+    let project = recovery::shop("");
     route(&project, keys, tables);
     project
 }
@@ -38,7 +35,7 @@ pub(crate) fn routed_format_1(keys: &str, tables: &[&str]) -> Project {
 }
 
 pub(crate) fn outbox(project: &Project) -> Connection {
-    Connection::open(project.path("shop.db")).unwrap()
+    project.database("shop.db")
 }
 
 /// Writes statements that record a number: topic, key, number.
@@ -57,7 +54,7 @@ fn write_after(project: &Project, events: &[(&str, &str, i64)], deliver_after: O
 }
 
 fn seqs(project: &Project, table: &str) -> Vec<i64> {
-    column(&project.path("shop.db"), &format!("SELECT seq FROM litepost_{table} ORDER BY seq"))
+    project.column("shop.db", &format!("SELECT seq FROM litepost_{table} ORDER BY seq"))
 }
 
 /// Delivers, prunes, and checks the file and the ledger.
@@ -74,7 +71,7 @@ pub(crate) fn repair(project: &Project) {
 
 /// Topic and count of the unrouted events in `status --json`.
 fn unrouted(project: &Project) -> Vec<(String, i64)> {
-    let status: Value = serde_json::from_str(&project.good(&["status", "--json"])).unwrap();
+    let status = project.json(&["status"]);
     let topics = status["set_aside"][0]["unrouted"].as_array().into_iter().flatten();
     topics.map(|topic| (topic["topic"].as_str().unwrap().into(), topic["events"].as_i64().unwrap())).collect()
 }
@@ -84,10 +81,10 @@ fn a_topic_that_is_configured_already_needs_a_reload() {
     let project = routed("", &["a"]);
     write(&project, &[("a", "k", 1), ("b", "k", 2), ("c", "k", 3)]);
     settle(&project);
-    let config = std::fs::read_to_string(project.path("litepost.toml")).unwrap();
+    let config = project.read("litepost.toml");
     let added = "[app.shop.sink.new]\ntype = 'stdout'\ntopics = ['b']";
     for changed in [config.replace("[\"a\"]", "['a', 'b']"), config + added] {
-        project.write("litepost.toml", changed);
+        project.configure(&changed);
         for command in ["status", "doctor"] {
             let said = project.litepost(&[command]).stdout;
             let (waiting, other) = said.split_once("1 event: c (1)").expect(&said);
@@ -151,12 +148,12 @@ fn verify_finds_a_lost_event_that_was_set_aside() {
 /// The second destination passed the events while the first one still took them.
 #[test]
 fn blocked_events_follow_their_topic_to_another_destination() {
-    let project = shop("");
+    let project = recovery::shop("");
     let configure = |tables: &[&str], topics: &[&str]| {
         route(&project, WAITS, tables);
-        let text = std::fs::read_to_string(project.path("litepost.toml")).unwrap();
+        let text = project.read("litepost.toml");
         let sink = format!("[app.shop.sink.log]\ntype = 'file'\ntopics = {topics:?}\nconnection.path = 'log'\n");
-        project.write("litepost.toml", text + &sink);
+        project.configure(&(text + &sink));
     };
     target(&project, "INSERT INTO bad VALUES (2)");
     write(&project, &[("b", "k", 1), ("b", "k", 2), ("b", "k", 3), ("a", "j", 4)]);
@@ -164,12 +161,10 @@ fn blocked_events_follow_their_topic_to_another_destination() {
         configure(tables, topics);
         settle(&project);
     }
-    let _relay = Daemon::start(&project, &["--admin", "127.0.0.1:0"], &[], None);
+    let mut relay = project.relay();
     configure(&["a"], &["b", "c"]);
     project.good(&["reload"]);
-    until("the file has the two", || {
-        std::fs::read_to_string(project.path("log")).unwrap_or_default().lines().count() == 2
-    });
+    relay.until("the file has the two", |_| project.read("log").lines().count() == 2);
     assert_eq!(applied(&project), "1 4");
     project.good(&["verify"]);
 }
@@ -188,7 +183,7 @@ fn a_format_1_file_keeps_unrouted_events_in_the_log_until_it_is_migrated() {
     assert!(check.code == 1 && check.stdout.contains("cannot deliver them in order"), "{check:#?}");
     assert_eq!(applied(&project), "1 3 5");
     project.good(&["preflight"]);
-    assert_eq!(column(&project.path("shop.db"), "SELECT version FROM litepost_schema"), [1]);
+    assert_eq!(project.column::<i64>("shop.db", "SELECT version FROM litepost_schema"), [1]);
     assert!(project.good(&["migrate"]).contains("from schema version 1 to 3"));
     settle(&project);
     assert_eq!((applied(&project), unrouted(&project)), ("1 3 5 2 4 6".into(), vec![]));
@@ -214,8 +209,8 @@ fn a_renamed_destination_keeps_its_routing_history() {
     write(&project, &[("b", "k", 1), ("a", "k", 2)]);
     settle(&project);
     route(&project, "retain = '1h'", &["b"]);
-    let text = std::fs::read_to_string(project.path("litepost.toml")).unwrap();
-    project.write("litepost.toml", text.replace("db.copy]", "db.renamed]"));
+    let text = project.read("litepost.toml");
+    project.configure(&text.replace("db.copy]", "db.renamed]"));
     project.good(&["rename", "shop.copy", "shop.renamed"]);
     settle(&project);
     assert_eq!((applied(&project), unrouted(&project)), ("2 1".into(), vec![]));
@@ -281,27 +276,22 @@ mod system {
     fn a_running_relay_shows_unrouted_events_and_gives_them_to_every_new_destination() {
         let project = routed("", &["a"]);
         write(&project, &[("<b>", "k", 1), ("<b>", "k", 2), ("a", "k", 3)]);
-        let relay = Daemon::start(&project, &["--admin", "127.0.0.1:0"], &[], None);
-        until("they are set aside", || seqs(&project, "aside") == [1, 2]);
-        assert!(
-            relay
-                .get("/metrics")
-                .lines()
-                .any(|line| line.starts_with("litepost_unrouted_events{") && line.ends_with(" 2"))
-        );
-        assert!(relay.get("/").contains("&lt;b&gt;"));
+        let mut relay = project.relay();
+        relay.until("they are set aside", |_| seqs(&project, "aside") == [1, 2]);
+        let (_, metrics) = relay.get("/metrics");
+        assert!(metrics.lines().any(|line| line.starts_with("litepost_unrouted_events{") && line.ends_with(" 2")));
+        assert!(relay.get("/").1.contains("&lt;b&gt;"));
         assert!(project.good(&["status"]).contains("no destination takes 2 events: <b> (2); the first is deleted in "));
         let sink = |name: &str, start: &str| {
             format!(
                 "[app.shop.sink.{name}]\ntype = 'file'\ntopics = ['<b>']\nstart = '{start}'\nconnection.path = '{name}'\n"
             )
         };
-        let before = std::fs::read_to_string(project.path("litepost.toml")).unwrap();
-        project
-            .write("litepost.toml", before + &sink("one", "earliest") + &sink("two", "earliest") + &sink("new", "now"));
+        let before = project.read("litepost.toml");
+        project.configure(&(before + &sink("one", "earliest") + &sink("two", "earliest") + &sink("new", "now")));
         project.good(&["reload"]);
-        let lines = |name: &str| std::fs::read_to_string(project.path(name)).unwrap_or_default().lines().count();
-        until("both get them", || (lines("one"), lines("two")) == (2, 2));
+        let lines = |name: &str| project.read(name).lines().count();
+        relay.until("both get them", |_| (lines("one"), lines("two")) == (2, 2));
         assert_eq!((lines("new"), unrouted(&project)), (0, vec![]));
         project.good(&["verify"]);
     }

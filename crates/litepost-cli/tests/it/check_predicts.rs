@@ -3,13 +3,12 @@
 use std::os::unix::fs::PermissionsExt;
 
 use litepost_testkit::cli::Project;
-use rusqlite::Connection;
 
-use crate::recovery::{applied, configure, run, shop, target, write};
+use crate::recovery::{self, applied, configure, run, target, write};
 
 /// Two events are delivered, one is pending, and the check passes.
 fn delivering() -> Project {
-    let project = shop("");
+    let project = recovery::shop("");
     write(&project, &[("a", 1), ("b", 2)]);
     run(&project);
     write(&project, &[("c", 3)]);
@@ -17,13 +16,9 @@ fn delivering() -> Project {
     project
 }
 
-fn outbox(project: &Project, sql: &str) {
-    Connection::open(project.path("shop.db")).unwrap().execute_batch(sql).unwrap();
-}
-
 /// Deletes events as somebody would who goes around the trigger.
 fn delete(project: &Project, which: &str) {
-    let connection = Connection::open(project.path("shop.db")).unwrap();
+    let connection = project.database("shop.db");
     let sql = "SELECT sql FROM sqlite_schema WHERE name = 'litepost_outbox_delete'";
     let trigger: String = connection.query_row(sql, [], |row| row.get(0)).unwrap();
     let script = format!("DROP TRIGGER litepost_outbox_delete; DELETE FROM litepost_outbox WHERE {which}; {trigger}");
@@ -80,9 +75,9 @@ fn a_log_that_ends_before_its_cursor() {
 
 #[test]
 fn a_target_may_be_created_unless_it_has_confirmed_events() {
-    for (project, code) in [(shop(""), 0), (delivering(), 1)] {
-        let config = std::fs::read_to_string(project.path("litepost.toml")).unwrap();
-        project.write("litepost.toml", config.replace("'copy.db'", "'new.db', create = true"));
+    for (project, code) in [(recovery::shop(""), 0), (delivering(), 1)] {
+        let config = project.read("litepost.toml");
+        project.configure(&config.replace("'copy.db'", "'new.db', create = true"));
         let check = project.litepost(&["check", "--connect"]);
         assert_eq!(check.code, code, "{check:#?}");
     }
@@ -97,14 +92,14 @@ fn a_paused_destination() {
 
 #[test]
 fn a_database_that_is_missing_or_has_no_tables_and_a_configuration_without_destinations() {
-    let project = shop("");
+    let project = recovery::shop("");
     std::fs::remove_file(project.path("shop.db")).unwrap();
     assert_both_fail(&project, "shop.db");
-    outbox(&project, "CREATE TABLE orders (id)");
+    project.execute("shop.db", "CREATE TABLE orders (id)");
     assert_both_fail(&project, "litepost");
     project.good(&["check"]);
     project.good(&["migrate"]);
-    project.write("litepost.toml", "[app.shop]\ndatabase = 'shop.db'\n");
+    project.configure("[app.shop]\ndatabase = 'shop.db'\n");
     assert_both_fail(&project, "no destination");
 }
 
@@ -123,7 +118,7 @@ mod system {
     fn a_redis_that_has_lost_confirmed_events() {
         let (project, server) = (Project::new(), litepost_testkit::servers::Redis::start());
         let sink = format!("type = 'redis'\nconnection = {{ url = '{}', stream = 'orders' }}", server.url());
-        project.write("litepost.toml", format!("[app.shop]\ndatabase = 'shop.db'\n[app.shop.sink.bus]\n{sink}\n"));
+        project.configure(&format!("[app.shop]\ndatabase = 'shop.db'\n[app.shop.sink.bus]\n{sink}\n"));
         project.good(&["migrate"]);
         let enqueue = ["enqueue", "--topic", "orders", "--payload", "{}"];
         project.good(&enqueue);

@@ -3,75 +3,57 @@
 use std::collections::BTreeSet;
 
 use litepost_testkit::cli::Project;
-use litepost_testkit::until;
-use rusqlite::Connection;
-use serde_json::Value;
-
-use crate::daemon::{Daemon, log_of};
-use crate::support::column;
 
 const AUDIT: &str = "[app.shop.sink.audit]\ntype = 'file'\nconnection = { path = 'events.jsonl' }\n";
 
-fn shop(database: &str, rest: &str) -> Project {
-    let project = Project::new();
-    project.write("litepost.toml", format!("[app.shop]\ndatabase = '{database}'\n{rest}"));
-    project
-}
-
-fn start(project: &Project) -> Daemon {
-    Daemon::start(project, &["--admin", "127.0.0.1:0"], &[], None)
+fn project_with_database(database: &str, rest: &str) -> Project {
+    Project::with_config(&format!("[app.shop]\ndatabase = '{database}'\n{rest}"))
 }
 
 fn create(project: &Project, file: &str, journal_mode: &str) {
-    let mut connection = Connection::open(project.path(file)).unwrap();
+    let mut connection = project.database(file);
     connection.pragma_update(None, "journal_mode", journal_mode).unwrap();
     litepost::schema::migrate(&mut connection).unwrap();
 }
 
-fn execute(project: &Project, file: &str, sql: &str) {
-    Connection::open(project.path(file)).unwrap().execute_batch(sql).unwrap();
-}
-
 fn enqueue(project: &Project, file: &str, topic: &str) {
-    execute(project, file, &format!("INSERT INTO litepost_outbox (topic, payload) VALUES ('{topic}', '1')"));
+    project.execute(file, &format!("INSERT INTO litepost_outbox (topic, payload) VALUES ('{topic}', '1')"));
 }
 
 fn delivered(project: &Project, field: &str) -> Vec<String> {
-    let text = std::fs::read_to_string(project.path("events.jsonl")).unwrap_or_default();
-    let events = text.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
-    events.map(|event| event[field].as_str().unwrap().to_owned()).collect()
+    project.json_lines("events.jsonl").iter().map(|event| event[field].as_str().unwrap().to_owned()).collect()
 }
 
 #[test]
 fn run_waits_for_the_database_and_its_tables() {
-    let project = shop("shop.db", &format!("{AUDIT}start = 'now'"));
-    let _relay = start(&project);
-    until("the relay waits", || log_of(&project).contains("waiting for the database"));
+    let project = project_with_database("shop.db", &format!("{AUDIT}start = 'now'"));
+    let mut relay = project.relay();
+    relay.until_logged("waiting for the database");
     assert!(!project.path("shop.db").exists());
-    execute(&project, "shop.db", "CREATE TABLE orders (id)");
+    project.execute("shop.db", "CREATE TABLE orders (id)");
     project.good(&["migrate"]);
     enqueue(&project, "shop.db", "first");
-    until("the event arrives", || delivered(&project, "topic") == ["first"]);
-    assert_eq!(log_of(&project).matches("waiting for the database").count(), 1);
+    relay.until("the event arrives", |_| delivered(&project, "topic") == ["first"]);
+    assert_eq!(relay.log().matches("waiting for the database").count(), 1);
 }
 
 #[cfg(unix)]
 #[test]
 fn run_follows_a_replaced_database_and_leaves_the_new_one_intact() {
     for (old_mode, deletes) in [("WAL", true), ("WAL", false), ("DELETE", true), ("DELETE", false)] {
-        let project = shop("shop.db", AUDIT);
+        let project = project_with_database("shop.db", AUDIT);
         create(&project, "shop.db", old_mode);
-        let _relay = start(&project);
+        let mut relay = project.relay();
         enqueue(&project, "shop.db", "old");
-        until("the old event arrives", || delivered(&project, "topic") == ["old"]);
+        relay.until("the old event arrives", |_| delivered(&project, "topic") == ["old"]);
         create(&project, "new.db", "WAL");
         enqueue(&project, "new.db", "new");
         if deletes {
             std::fs::remove_file(project.path("shop.db")).unwrap();
-            until("the relay waits", || log_of(&project).contains("waiting for the database"));
+            relay.until_logged("waiting for the database");
         }
         std::fs::rename(project.path("new.db"), project.path("shop.db")).unwrap();
-        until("the new event arrives", || delivered(&project, "topic") == ["old", "new"]);
+        relay.until("the new event arrives", |_| delivered(&project, "topic") == ["old", "new"]);
         project.good(&["verify"]);
     }
 }
@@ -79,29 +61,31 @@ fn run_follows_a_replaced_database_and_leaves_the_new_one_intact() {
 #[cfg(unix)]
 #[test]
 fn a_copy_that_replaces_the_database_is_refused_until_it_is_adopted() {
-    let project = shop("shop.db", AUDIT);
+    let project = project_with_database("shop.db", AUDIT);
     create(&project, "shop.db", "WAL");
-    let _relay = start(&project);
+    let mut relay = project.relay();
     enqueue(&project, "shop.db", "old");
-    until("the event is settled", || column(&project.path("shop.db"), "SELECT acked FROM litepost_cursor") == [1]);
+    relay.until("the event is settled", |_| {
+        project.column::<i64>("shop.db", "SELECT acked FROM litepost_cursor") == [1]
+    });
     project.good(&["backup", "--database", "shop.db", "copy.db"]);
     enqueue(&project, "copy.db", "copied");
     std::fs::rename(project.path("copy.db"), project.path("shop.db")).unwrap();
-    until("the copy is refused", || log_of(&project).contains("litepost adopt"));
+    relay.until_logged("litepost adopt");
     let check = project.litepost(&["check"]);
     assert!(check.code == 1 && !check.stdout.contains("good"), "{check:?}");
     assert_eq!(delivered(&project, "topic"), ["old"]);
     project.good(&["adopt", "--force", "--wait", "0"]);
-    until("the copy is delivered", || delivered(&project, "topic") == ["old", "copied"]);
+    relay.until("the copy is delivered", |_| delivered(&project, "topic") == ["old", "copied"]);
 }
 
 #[test]
 fn tenants_copied_from_one_template_have_separate_ledgers() {
     let copy = "[app.shop.db.copy]\ntype = 'sqlite'\ntables = ['t']\ninject_outbox_seq = false\n\
                 connection = { path = 'copy.sqlite' }\n";
-    let project = shop("tenant-?.db", copy);
+    let project = project_with_database("tenant-?.db", copy);
     create(&project, "template.db", "WAL");
-    execute(&project, "copy.sqlite", "CREATE TABLE t (n)");
+    project.execute("copy.sqlite", "CREATE TABLE t (n)");
     for n in 1..=2 {
         let file = format!("tenant-{n}.db");
         std::fs::copy(project.path("template.db"), project.path(&file)).unwrap();
@@ -109,23 +93,26 @@ fn tenants_copied_from_one_template_have_separate_ledgers() {
         project.good(&["enqueue", "--database", &file, "--topic", "t", "--type", "sql", "--payload", &statement]);
     }
     project.good(&["run", "--until-idle"]);
-    assert_eq!(column(&project.path("copy.sqlite"), "SELECT n FROM t ORDER BY n"), [1, 2]);
+    assert_eq!(project.column::<i64>("copy.sqlite", "SELECT n FROM t ORDER BY n"), [1, 2]);
     project.good(&["verify"]);
 }
 
 #[test]
 fn lanes_share_one_heartbeat() {
-    let project = shop("shop.db", "lease = '3s'\n[app.shop.sink.none]\ntype = 'blackhole'\nlanes = 4\nconnection = {}");
+    let project = project_with_database(
+        "shop.db",
+        "lease = '3s'\n[app.shop.sink.none]\ntype = 'blackhole'\nlanes = 4\nconnection = {}",
+    );
     create(&project, "shop.db", "WAL");
-    let _relay = start(&project);
-    let file = Connection::open(project.path("shop.db")).unwrap();
+    let mut relay = project.relay();
+    let file = project.database("shop.db");
     let number = |sql: &str| file.query_row(sql, [], |row| row.get::<_, i64>(0)).unwrap();
     let beats = || number("SELECT coalesce(min(beat), 0) FROM litepost_cursor");
     // Each commit appends the cursors' page to the WAL, so the frames count the commits.
     let frames = || file.query_row("PRAGMA wal_checkpoint(NOOP)", [], |row| row.get::<_, i64>(1)).unwrap();
-    until("the lanes are renewed", || beats() >= 3);
+    relay.until("the lanes are renewed", |_| beats() >= 3);
     let (first, before) = (beats(), frames());
-    until("they are renewed again", || beats() >= first + 2);
+    relay.until("they are renewed again", |_| beats() >= first + 2);
     let written = frames() - before;
     assert!(written <= beats() - first, "{written} frames");
 }
@@ -133,7 +120,7 @@ fn lanes_share_one_heartbeat() {
 #[test]
 fn sqlite_urls_name_files_and_other_urls_are_refused() {
     let copy = "[app.shop.db.copy]\ntype = 'sqlite'\ntables = ['t']\nconnection = { path = 'URL', create = true }\n";
-    let project = shop("sqlite+aiosqlite:///data/shop.db", &copy.replace("URL", "file:./copy.db"));
+    let project = project_with_database("sqlite+aiosqlite:///data/shop.db", &copy.replace("URL", "file:./copy.db"));
     project.good(&["migrate"]);
     project.good(&["status", "--database", &format!("sqlite:///{}", project.path("data/shop.db").display())]);
     project.good(&["run", "--until-idle"]);
@@ -141,11 +128,11 @@ fn sqlite_urls_name_files_and_other_urls_are_refused() {
 
     let (url, server) = ("mysql://app:hunter2@localhost/shop", "postgres://app:hunter2@localhost/shop");
     for (project, arguments) in [
-        (shop(url, AUDIT), &["migrate"][..]),
-        (shop("shop.db", &copy.replace("URL", server)), &["check"]),
-        (shop("shop.db", AUDIT), &["restore", "old.db", "--database", server]),
-        (shop("shop.db", AUDIT), &["migrate", "--database", url]),
-        (shop("shop.db", AUDIT), &["migrate", "--database", "tenants/*.db"]),
+        (project_with_database(url, AUDIT), &["migrate"][..]),
+        (project_with_database("shop.db", &copy.replace("URL", server)), &["check"]),
+        (project_with_database("shop.db", AUDIT), &["restore", "old.db", "--database", server]),
+        (project_with_database("shop.db", AUDIT), &["migrate", "--database", url]),
+        (project_with_database("shop.db", AUDIT), &["migrate", "--database", "tenants/*.db"]),
     ] {
         let answer = project.litepost(arguments);
         assert!(answer.code != 0 && !answer.stderr.contains("hunter2"), "{answer:?}");
@@ -162,9 +149,11 @@ mod system {
         use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown};
         use std::os::unix::process::CommandExt as _;
 
+        use litepost_testkit::cli::Answer;
+
         const APP: u32 = 61_001;
         assert!(rustix::process::geteuid().is_root(), "this test changes users, so it must run as root");
-        let project = shop("data/shop.db", AUDIT);
+        let project = project_with_database("data/shop.db", AUDIT);
         let chmod =
             |name, mode| std::fs::set_permissions(project.path(name), std::fs::Permissions::from_mode(mode)).unwrap();
         chown(project.folder(), Some(APP), Some(APP)).unwrap();
@@ -173,7 +162,7 @@ mod system {
         for name in ["data", "data/shop.db", "data/shop.db-wal", "data/shop.db-shm"] {
             assert_eq!(project.path(name).metadata().unwrap().uid(), APP, "{name}");
         }
-        execute(&project, "data/shop.db", "CREATE TABLE orders (id)");
+        project.execute("data/shop.db", "CREATE TABLE orders (id)");
         chmod("", 0o775);
         chmod("data", 0o775);
         let binary = project.path("litepost");
@@ -181,9 +170,7 @@ mod system {
         std::fs::hard_link(built, &binary).or_else(|_| std::fs::copy(built, &binary).map(drop)).unwrap();
         let status = || {
             let mut command = std::process::Command::new(&binary);
-            crate::support::Answer::of(
-                command.arg("status").current_dir(project.folder()).uid(APP + 1).gid(APP).output().unwrap(),
-            )
+            Answer::of(command.arg("status").current_dir(project.folder()).uid(APP + 1).gid(APP).output().unwrap())
         };
         let refused = status();
         assert!(refused.code == 1 && refused.stderr.contains("belongs to user 61001"), "{refused:?}");
@@ -195,34 +182,34 @@ mod system {
     #[test]
     fn many_tenants_are_closed_while_idle_and_opened_for_new_and_due_events() {
         const TENANTS: usize = 24;
-        let project = shop("tenants/*", AUDIT);
+        let project = project_with_database("tenants/*", AUDIT);
         project.write("tenants/broken", "not a database ".repeat(100));
-        let relay = start(&project);
+        let mut relay = project.relay();
         let files: Vec<String> = (0..TENANTS).map(|n| format!("tenants/{n}.db")).collect();
         for file in &files {
             create(&project, "new.db", "WAL");
             enqueue(&project, "new.db", "first");
             std::fs::rename(project.path("new.db"), project.path(file)).unwrap();
         }
-        until("every tenant is delivered", || {
+        relay.until("every tenant is delivered", |_| {
             delivered(&project, "source").iter().collect::<BTreeSet<_>>().len() == TENANTS
         });
         let closed = "SELECT count(*) FROM litepost_cursor WHERE owner IS NULL AND holder IS NOT NULL";
-        until("every file is closed", || files.iter().all(|file| column(&project.path(file), closed) == [1]));
+        relay.until("every file is closed", |_| files.iter().all(|file| project.column::<i64>(file, closed) == [1]));
 
         let status = project.litepost(&["status", "--json"]);
         assert!(status.code == 1 && status.stderr.contains("broken"), "{status:?}");
-        let row = &serde_json::from_str::<Value>(&status.stdout).unwrap()["destinations"][0];
+        let row = &status.json()["destinations"][0];
         assert_eq!((&row["condition"], &row["delivered"]), (&"delivering".into(), &TENANTS.into()));
         let total = format!("litepost_events_total{{destination=\"shop.audit\",outcome=\"delivered\"}} {TENANTS}\n");
-        assert!(relay.get("/metrics").contains(&total));
+        assert!(relay.get("/metrics").1.contains(&total));
 
         let later = "INSERT INTO litepost_outbox (topic, payload, deliver_after) \
                  VALUES ('due', '1', (unixepoch() + 6) * 1000)";
-        execute(&project, &files[0], later);
+        project.execute(&files[0], later);
         std::fs::remove_file(project.path(&files[1])).unwrap();
         enqueue(&project, &files[2], "second");
-        until("both events arrive", || delivered(&project, "topic").len() == TENANTS + 2);
+        relay.until("both events arrive", |_| delivered(&project, "topic").len() == TENANTS + 2);
         assert!(!project.path(&files[1]).exists());
     }
 }

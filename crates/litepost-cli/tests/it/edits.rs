@@ -2,14 +2,7 @@
 
 use std::fmt::Write as _;
 
-use litepost_testkit::cli::Project;
-use litepost_testkit::until;
-use rusqlite::Connection;
-
-use crate::daemon::{Daemon, log_of};
-use crate::support::column;
-
-const ADMIN: [&str; 2] = ["--admin", "127.0.0.1:0"];
+use litepost_testkit::cli::{Project, Relay};
 
 /// Appends the position of each event to a file. Unlike the type `file`, several sinks can share one.
 const SINK: &str = r"
@@ -34,16 +27,15 @@ pub(crate) fn config(sinks: &str) -> String {
     text
 }
 
-pub(crate) fn shop(sinks: &str) -> Project {
-    let project = Project::new();
-    project.write("litepost.toml", config(sinks));
+pub(crate) fn project_with_sinks(sinks: &str) -> Project {
+    let project = Project::with_config(&config(sinks));
     project.write("sink.py", SINK);
     project.good(&["migrate"]);
     project
 }
 
 pub(crate) fn write(project: &Project, topics: &[&str]) {
-    let outbox = Connection::open(project.path("shop.db")).unwrap();
+    let outbox = project.database("shop.db");
     for topic in topics {
         outbox.execute("INSERT INTO litepost_outbox (topic, payload) VALUES (?, '{}')", [topic]).unwrap();
     }
@@ -51,35 +43,35 @@ pub(crate) fn write(project: &Project, topics: &[&str]) {
 
 /// The positions in a file, sorted.
 pub(crate) fn received(project: &Project, file: &str) -> Vec<i64> {
-    let text = std::fs::read_to_string(project.path(file)).unwrap_or_default();
+    let text = project.read(file);
     let mut found: Vec<i64> = text.lines().filter_map(|line| line.parse().ok()).collect();
     found.sort_unstable();
     found
 }
 
 fn run(project: &Project, sinks: &str) {
-    project.write("litepost.toml", config(sinks));
+    project.configure(&config(sinks));
     project.good(&["run", "--until-idle"]);
 }
 
 fn has_lanes(project: &Project, name: &str) -> bool {
-    column(&project.path("shop.db"), &format!("SELECT count(*) FROM litepost_cursor WHERE destination = 'shop.{name}'"))
+    project.column::<i64>("shop.db", &format!("SELECT count(*) FROM litepost_cursor WHERE destination = 'shop.{name}'"))
         != [0]
 }
 
 #[test]
 fn a_renamed_sink_keeps_its_scheduled_events_and_dead_letters() {
-    let project = shop("old:out:*");
+    let project = project_with_sinks("old:out:*");
     run(&project, "old:out:*");
     write(&project, &["t"]);
     project.good(&["skip", "shop.old", "1"]);
     let later = "INSERT INTO litepost_outbox (topic, payload, deliver_after) VALUES ('t', '{}', 32503680000000)";
-    Connection::open(project.path("shop.db")).unwrap().execute(later, []).unwrap();
+    project.execute("shop.db", later);
     run(&project, "old:out:*");
     run(&project, "new:out:*");
     assert!(project.good(&["rename", "shop.old", "shop.new"]).contains("already renamed"));
     let of_new = |table| format!("SELECT count(*) FROM litepost_{table} WHERE destination = 'shop.new'");
-    assert_eq!(["blocked", "dead"].map(|table| column(&project.path("shop.db"), &of_new(table))[0]), [1, 1]);
+    assert_eq!(["blocked", "dead"].map(|table| project.column::<i64>("shop.db", &of_new(table))[0]), [1, 1]);
     project.good(&["dead", "replay", "--all"]);
     run(&project, "old:out:*");
     assert_eq!(received(&project, "out"), [3]);
@@ -87,11 +79,11 @@ fn a_renamed_sink_keeps_its_scheduled_events_and_dead_letters() {
 
 #[test]
 fn a_sink_that_was_last_run_by_a_release_can_be_split() {
-    let project = shop("tasks:out:t.*");
+    let project = project_with_sinks("tasks:out:t.*");
     write(&project, &["t.a", "t.b"]);
     run(&project, "tasks:out:t.*");
     let strip = "UPDATE litepost_meta SET value = json_remove(value, '$[0].receiver') WHERE name LIKE 'routes:%'";
-    Connection::open(project.path("shop.db")).unwrap().execute(strip, []).unwrap();
+    project.execute("shop.db", strip);
     run(&project, "tasks:out:t.a mail:out:t.b");
     assert_eq!(received(&project, "out"), [1, 2]);
 }
@@ -99,49 +91,51 @@ fn a_sink_that_was_last_run_by_a_release_can_be_split() {
 #[test]
 fn a_rename_and_a_split_wait_while_another_relay_serves_the_old_sink() {
     for sinks in ["new:out:a,b", "one:out:a two:out:b"] {
-        let project = shop("old:out:a,b");
+        let project = project_with_sinks("old:out:a,b");
         write(&project, &["a", "b"]);
-        let mut old = Daemon::start(&project, &ADMIN, &[], None);
-        until("the old relay delivers", || received(&project, "out").len() == 2);
+        let mut old = project.relay();
+        old.until("the old relay delivers", |_| received(&project, "out").len() == 2);
         project.write("new.toml", config(&format!("{sinks} other:other:a")));
-        let _new = Daemon::start(&project, &["-c", "new.toml", ADMIN[0], ADMIN[1]], &[], None);
-        until("the new relay delivers its other sink", || received(&project, "other") == [1]);
+        let mut new = project.start(&["run", "-c", "new.toml", "--admin", "127.0.0.1:0"]).listening();
+        new.until("the new relay delivers its other sink", |_| received(&project, "other") == [1]);
         write(&project, &["a", "b"]);
-        until("the old relay still delivers", || received(&project, "out").ends_with(&[3, 4]));
+        old.until("the old relay still delivers", |_| received(&project, "out").ends_with(&[3, 4]));
         assert!(has_lanes(&project, "old") && !has_lanes(&project, "new"));
-        crate::daemon::terminate(&old.child);
-        old.child.wait().unwrap();
+        old.terminate();
         write(&project, &["a", "b"]);
-        until("the new relay takes over", || received(&project, "out").ends_with(&[5, 6]));
+        new.until("the new relay takes over", |_| received(&project, "out").ends_with(&[5, 6]));
         assert_eq!(received(&project, "out"), [1, 2, 3, 4, 5, 6]);
     }
 }
 
 #[test]
 fn a_running_relay_takes_back_a_sink_that_an_older_configuration_has_renamed() {
-    let project = shop("new:out:*");
+    let project = project_with_sinks("new:out:*");
     write(&project, &["t"]);
-    let _relay = Daemon::start(&project, &ADMIN, &[], None);
-    until("the relay delivers", || received(&project, "out") == [1]);
+    let mut relay = project.relay();
+    relay.until("the relay delivers", |_| received(&project, "out") == [1]);
     project.good(&["pause", "shop.new"]);
     project.write("old.toml", config("old:out:*"));
     project.litepost(&["run", "--until-idle", "-c", "old.toml"]);
     project.good(&["resume", "shop.old"]);
     write(&project, &["t"]);
-    until("the relay delivers again", || received(&project, "out") == [1, 2]);
+    relay.until("the relay delivers again", |_| received(&project, "out") == [1, 2]);
 }
 
 #[test]
 fn check_reload_and_the_log_count_the_older_events_of_another_receiver() {
-    let project = shop("old:out:a,b");
+    let project = project_with_sinks("old:out:a,b");
     write(&project, &["a", "a", "a", "b", "c", "c"]);
-    let _relay = Daemon::start(&project, &ADMIN, &[], None);
-    until("the events are settled", || column(&project.path("shop.db"), "SELECT acked FROM litepost_cursor") == [6]);
-    project.write("litepost.toml", config("old:out:b,c new:elsewhere:a"));
+    let mut relay = project.relay();
+    relay.until("the events are settled", |_| {
+        project.column::<i64>("shop.db", "SELECT acked FROM litepost_cursor") == [6]
+    });
+    project.configure(&config("old:out:b,c new:elsewhere:a"));
     let (checked, reloaded) = (project.litepost(&["check", "--strict"]), project.litepost(&["reload"]));
     assert_eq!((checked.code, reloaded.code), (0, 0), "{checked:#?} {reloaded:#?}");
-    until("they arrive", || received(&project, "elsewhere") == [1, 2, 3] && received(&project, "out").len() == 6);
-    for text in [checked.stderr, reloaded.stderr, log_of(&project)] {
+    let have_arrived = || received(&project, "elsewhere") == [1, 2, 3] && received(&project, "out").len() == 6;
+    relay.until("they arrive", |_| have_arrived());
+    for text in [checked.stderr, reloaded.stderr, relay.log()] {
         assert!(text.contains("receive 3 older events") && text.contains("shop.old will receive 2 older"), "{text}");
     }
     assert!(!project.litepost(&["check"]).says("older"));
@@ -151,8 +145,8 @@ fn check_reload_and_the_log_count_the_older_events_of_another_receiver() {
 fn a_pending_replay_delays_a_new_topic_only_where_dead_letters_hold() {
     for (on_dead, code, expected) in [("continue", 0, &[2, 3][..]), ("hold", 1, &[])] {
         let configure = |topics: &str| config(&format!("s:out:{topics}")) + &format!("on_dead = '{on_dead}'\n");
-        let project = shop("s:out:a");
-        project.write("litepost.toml", configure("a"));
+        let project = project_with_sinks("s:out:a");
+        project.configure(&configure("a"));
         project.good(&["run", "--until-idle"]);
         for topic in ["a", "b"] {
             project.good(&["enqueue", "--topic", topic, "--key", "k", "--payload", "1"]);
@@ -160,7 +154,7 @@ fn a_pending_replay_delays_a_new_topic_only_where_dead_letters_hold() {
         project.good(&["skip", "shop.s", "1"]);
         project.good(&["run", "--until-idle"]);
         project.good(&["dead", "replay", "--all"]);
-        project.write("litepost.toml", configure("a,b"));
+        project.configure(&configure("a,b"));
         assert_eq!((project.litepost(&["run", "--until-idle"]).code, &*received(&project, "out")), (code, expected));
     }
 }
@@ -168,9 +162,9 @@ fn a_pending_replay_delays_a_new_topic_only_where_dead_letters_hold() {
 #[test]
 fn a_reload_follows_a_moved_link_unless_the_new_release_is_invalid() {
     for has_pwd in [true, false] {
-        let project = shop("s:out:*");
+        let project = project_with_sinks("s:out:*");
         let valid = config("s:out:*").replace("shop.db", "../../shop.db");
-        let (current, mut run) = (project.path("current"), project.command(&["run", ADMIN[0], ADMIN[1]]));
+        let (current, mut run) = (project.path("current"), project.command(&["run", "--admin", "127.0.0.1:0"]));
         let deploy = |release: &str, config: &str| {
             project.write(&format!("releases/{release}/litepost.toml"), config);
             project.write(&format!("releases/{release}/sink.py"), SINK);
@@ -179,12 +173,12 @@ fn a_reload_follows_a_moved_link_unless_the_new_release_is_invalid() {
         };
         deploy("1", &valid);
         run.current_dir(&current).envs(has_pwd.then_some(("PWD", &current)));
-        let _relay = Daemon::spawn(&project, run, None);
+        let mut relay = Relay::spawn(run).listening();
         for (seq, (release, config, code, serving)) in (1..).zip([("2", "[app", 1, "1"), ("3", &valid, 0, "3")]) {
             deploy(release, config);
-            assert_eq!(project.litepost(&["reload"]).code, code, "{}", log_of(&project));
+            assert_eq!(project.litepost(&["reload"]).code, code, "{}", relay.log());
             write(&project, &["t"]);
-            until("that release delivers", || received(&project, &format!("releases/{serving}/out")) == [seq]);
+            relay.until("that release delivers", |_| received(&project, &format!("releases/{serving}/out")) == [seq]);
         }
     }
 }
@@ -247,19 +241,21 @@ mod system {
             "tasks:out:t.*",
         ];
         for variables in [&[][..], &[("LITEPOST_CLOSE_IDLE", "1")]] {
-            let project = shop("tasks:out:t.*");
+            let project = project_with_sinks("tasks:out:t.*");
             write(&project, &["t.a", "t.b"]);
-            let _relay = Daemon::start(&project, &ADMIN, variables, None);
-            until("the first events arrive", || received(&project, "out").len() == 2);
+            let mut relay = project.relay_with(variables);
+            relay.until("the first events arrive", |_| received(&project, "out").len() == 2);
             for (round, sinks) in (2..).zip(edits) {
-                project.write("litepost.toml", config(sinks));
+                project.configure(&config(sinks));
                 let (checked, reloaded) = (project.litepost(&["check"]), project.litepost(&["reload"]));
                 assert!(
                     reloaded.code == 0 && !reloaded.says("older") && !checked.says("older"),
                     "{checked:#?} {reloaded:#?}"
                 );
                 write(&project, &["t.a", "t.b"]);
-                until("the new events arrive", || received(&project, "out").ends_with(&[round * 2 - 1, round * 2]));
+                relay.until("the new events arrive", |_| {
+                    received(&project, "out").ends_with(&[round * 2 - 1, round * 2])
+                });
                 assert_eq!(received(&project, "out"), (1..=round * 2).collect::<Vec<_>>(), "{sinks}");
             }
             assert!(!has_lanes(&project, "jobs") && !has_lanes(&project, "one"));

@@ -7,7 +7,6 @@ use rusqlite::types::Value;
 use rusqlite::{Connection, params};
 
 use crate::crash::target::Target;
-use crate::support::column;
 
 /// A name that needs quoting everywhere.
 const TABLE: &str = "Ev\"en`ts; --?";
@@ -33,11 +32,11 @@ impl Site {
              topics = ['orders.*']\nbatch_size = 20\nretry = {{ first = '5ms', cap = '20ms', max_attempts = 1 }}\n{keys}\n{}",
             self.target.config()
         );
-        self.project.write("litepost.toml", config);
+        self.project.configure(&config);
     }
 
     fn enqueue(&self, payloads: impl IntoIterator<Item = Value>) {
-        let mut outbox = Connection::open(self.project.path("shop.db")).unwrap();
+        let mut outbox = self.project.database("shop.db");
         let tx = outbox.transaction().unwrap();
         for payload in payloads {
             let sql = "INSERT INTO litepost_outbox (topic, type, payload) VALUES ('orders.eu', 'Placed', ?1)";
@@ -74,7 +73,7 @@ impl Site {
 
     fn failed_events(&self) -> i64 {
         let sql = "SELECT (SELECT count(*) FROM litepost_dead) + (SELECT count(*) FROM litepost_blocked)";
-        column(&self.project.path("shop.db"), sql)[0]
+        self.project.column::<i64>("shop.db", sql)[0]
     }
 }
 
@@ -99,7 +98,7 @@ fn unusable_tables_cost_no_attempt(site: &Site) {
 }
 
 fn keeps_every_column(site: &Site) {
-    let outbox = Connection::open(site.project.path("shop.db")).unwrap();
+    let outbox = site.project.database("shop.db");
     let insert = "INSERT INTO litepost_outbox (id, topic, key, type, payload, headers, version, source, created_at)
         VALUES (?1, ?2, '007', 'Placed', '{\"total\": 4999}', '{\"a\": \"\\u0000\"}', 1, 'web', 1767225600120)";
     outbox.execute(insert, params!["e1", "orders.eu"]).unwrap();
@@ -169,25 +168,19 @@ fn replays_a_dead_letter_into_an_extended_table(site: &Site) {
 }
 
 fn recreates_a_table_that_is_renamed_while_running(site: &Site) {
-    let mut relay = site.project.command(&["run"]).stderr(std::process::Stdio::null()).spawn().unwrap();
-    let delivered = || {
-        column(
-            &site.project.path("shop.db"),
-            "SELECT max(seq) - (SELECT acked FROM litepost_cursor) + (SELECT count(*) FROM litepost_blocked) FROM litepost_outbox",
-        )[0] == 0
-    };
-    let patience = litepost_testkit::Patience::new();
-    for rename in [true, false] {
+    let mut relay = site.project.start(&["run"]);
+    let undelivered = "SELECT max(seq) - (SELECT acked FROM litepost_cursor) + (SELECT count(*) FROM litepost_blocked) \
+        FROM litepost_outbox";
+    let mut deliver = || {
         site.enqueue([text("3")]);
-        while !delivered() && patience.is_left() {
-            std::thread::sleep(patience.pause());
-        }
-        if rename {
-            site.target.execute(&site.sql("ALTER TABLE @ RENAME TO older"));
-        }
-    }
-    relay.kill().unwrap();
-    relay.wait().unwrap();
+        relay.until("the event is delivered", |_| site.project.column::<i64>("shop.db", undelivered) == [0]);
+    };
+
+    deliver();
+    site.target.execute(&site.sql("ALTER TABLE @ RENAME TO older"));
+    deliver();
+
+    drop(relay);
     assert_eq!(site.count(), "1 1");
 }
 
@@ -223,13 +216,10 @@ fn stores_events(start: fn(&Path) -> Target) {
 fn a_statement_is_executed_by_one_destination_and_stored_by_the_other() {
     let site = Site::new(Target::sqlite);
     let connection = site.target.config();
-    site.project.write(
-        "litepost.toml",
-        format!(
-            "[app.shop]\ndatabase = 'shop.db'\n[app.shop.db.copy]\ntables = ['journal']\n{connection}\
+    site.project.configure(&format!(
+        "[app.shop]\ndatabase = 'shop.db'\n[app.shop.db.copy]\ntables = ['journal']\n{connection}\
              [app.shop.db.rows]\nevents_table = 'events'\nlanes = 4\n{connection}"
-        ),
-    );
+    ));
     let payload = r#"{"sql": "INSERT INTO journal VALUES (1, 2)", "args": []}"#;
     site.project.good(&[
         "enqueue",
@@ -286,8 +276,8 @@ mod system {
             [("events", "events cannot be created"), ("journal", "the user lacks INSERT on journal")]
         {
             site.configure(table, "");
-            let config = std::fs::read_to_string(site.project.path("litepost.toml")).unwrap();
-            site.project.write("litepost.toml", config.replace("//postgres", "//guest"));
+            let config = site.project.read("litepost.toml");
+            site.project.configure(&config.replace("//postgres", "//guest"));
             let output = site.refused(&["check", "--connect"]);
             assert!(output.contains(expected), "{output}");
         }

@@ -1,12 +1,9 @@
 //! `where`, `body`, requests that depend on the event, and their preview.
 
 use litepost_testkit::cli::Project;
-use litepost_testkit::until;
 use serde_json::{Value, json};
 
-use crate::daemon::Daemon;
 use crate::receiver::Receiver;
-use crate::support::column;
 
 pub(crate) const FILE: &str = "type = 'file'\nconnection.path = 'out.jsonl'";
 const LARGE: &str = "where = \"payload ->> 'total' > 100\"";
@@ -14,10 +11,10 @@ const KEY: &str = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
 
 pub(crate) fn configure(project: &Project, keys: &[&str]) {
     let app = "[app.shop]\ndatabase = 'shop.db'\nretain = '1d'";
-    project.write("litepost.toml", format!("{app}\n[app.shop.sink.out]\n{}\n", keys.join("\n")));
+    project.configure(&format!("{app}\n[app.shop.sink.out]\n{}\n", keys.join("\n")));
 }
 
-pub(crate) fn shop(keys: &[&str]) -> Project {
+pub(crate) fn project_with_sink(keys: &[&str]) -> Project {
     let project = Project::new();
     configure(&project, keys);
     project.good(&["migrate", "--database", "shop.db"]);
@@ -35,7 +32,7 @@ pub(crate) fn insert(project: &Project, rows: &str) {
         "INSERT INTO litepost_outbox (topic, headers, key, type, payload) \
          SELECT 'orders', json_object('Content-Type', 'text/x-order'), * FROM ({rows})"
     );
-    rusqlite::Connection::open(project.path("shop.db")).unwrap().execute(&sql, []).unwrap();
+    project.execute("shop.db", &sql);
 }
 
 /// Event `n` has the key `n % 7`, and the total that `total` computes from `n`.
@@ -45,7 +42,7 @@ pub(crate) fn insert_series(project: &Project, last: i64, total: &str) {
 }
 
 fn numbers(project: &Project, sql: &str) -> Vec<i64> {
-    column(&project.path("shop.db"), sql)
+    project.column("shop.db", sql)
 }
 
 fn lines(text: &str) -> Vec<Value> {
@@ -53,8 +50,7 @@ fn lines(text: &str) -> Vec<Value> {
 }
 
 fn written(project: &Project) -> Value {
-    let text = std::fs::read_to_string(project.path("out.jsonl")).unwrap();
-    lines(&text).iter().map(|line| line["payload"].clone()).collect()
+    project.json_lines("out.jsonl").iter().map(|line| line["payload"].clone()).collect()
 }
 
 fn body(request: &str) -> &str {
@@ -74,9 +70,9 @@ fn accepting() -> Receiver {
 #[test]
 fn left_out_events_need_no_connection_and_are_pruned_with_their_record() {
     let receiver = Receiver::start(|_| (503, String::new()));
-    let project = shop(&[&hook(&receiver, "/"), LARGE, "rate_limit = 1"]);
-    let config = std::fs::read_to_string(project.path("litepost.toml")).unwrap();
-    project.write("litepost.toml", config.replace("retain = '1d'", ""));
+    let project = project_with_sink(&[&hook(&receiver, "/"), LARGE, "rate_limit = 1"]);
+    let config = project.read("litepost.toml");
+    project.configure(&config.replace("retain = '1d'", ""));
     for events in [5_000, 1] {
         insert_series(&project, events, "0");
         assert!(project.litepost(&["run", "--until-idle"]).says("0 delivered, 0 dead"));
@@ -89,7 +85,7 @@ fn left_out_events_need_no_connection_and_are_pruned_with_their_record() {
 
 #[test]
 fn a_replay_uses_the_corrected_expression() {
-    let project = shop(&[FILE, "body = \"payload ->> 'totl'\""]);
+    let project = project_with_sink(&[FILE, "body = \"payload ->> 'totl'\""]);
     insert_series(&project, 1, "500");
     assert!(project.litepost(&["run", "--until-idle"]).says("0 delivered, 1 dead"));
     configure(&project, &[FILE, "body = \"payload ->> 'total'\""]);
@@ -102,7 +98,7 @@ fn a_replay_uses_the_corrected_expression() {
 fn check_names_the_line_of_a_mistake() {
     let receiver = accepting();
     let (constant, templated) = (hook(&receiver, "/"), hook(&receiver, "/{key}"));
-    let project = shop(&[FILE]);
+    let project = project_with_sink(&[FILE]);
     project.write(".env", "TOKEN=\"it's3cret'\"\n");
     for (mistake, others, message) in [
         ("where = 'total > 1'", FILE, "no such column: total"),
@@ -125,16 +121,20 @@ fn the_url_and_the_method_follow_the_event() {
     let receiver = Receiver::start(move |request| (status(request).unwrap_or(200), String::new()));
     let methods = "connection.method = { saved = 'put', deleted = 'DELETE' }\nconnection.parallel = 1";
     let retry = "retry = { first = '1000h', cap = '1000h' }";
-    let project =
-        shop(&[&hook(&receiver, "/c/{key}?v={payload.v.n|0}"), methods, retry, "body = \"payload -> 'row'\""]);
+    let project = project_with_sink(&[
+        &hook(&receiver, "/c/{key}?v={payload.v.n|0}"),
+        methods,
+        retry,
+        "body = \"payload -> 'row'\"",
+    ]);
     insert(
         &project,
         r#"VALUES ('404', 'deleted', '{}'), ('410', 'deleted', '{}'), ('410', 'saved', '{"row":1}'),
             ('410', 'saved', '{"row":2}'), ('..', 'deleted', '{}'), ('b', 'other', '{}'),
             ('a/b? ', 'saved', '{"row":{},"v":{"n":"1&x"}}')"#,
     );
-    let _relay = Daemon::start(&project, &["--admin", "127.0.0.1:0"], &[], None);
-    until("the last event is settled", || numbers(&project, "SELECT delivered FROM litepost_cursor") == [3]);
+    let mut relay = project.relay();
+    relay.until("the last event is settled", |_| numbers(&project, "SELECT delivered FROM litepost_cursor") == [3]);
     let expected = ["DELETE /c/404?v=0 ", "DELETE /c/410?v=0 ", "PUT /c/410?v=0 1", "PUT /c/a%2Fb%3F%20?v=1%26x {}"];
     assert_eq!(summary(&receiver), expected);
     let requests = receiver.requests();
@@ -152,7 +152,7 @@ fn the_url_and_the_method_follow_the_event() {
 #[test]
 fn a_body_that_is_not_json_cannot_corrupt_a_batch() {
     let receiver = accepting();
-    let project = shop(&[&hook(&receiver, "/"), "connection.batch = 'ndjson'", "body = 'payload'"]);
+    let project = project_with_sink(&[&hook(&receiver, "/"), "connection.batch = 'ndjson'", "body = 'payload'"]);
     insert(&project, "VALUES ('a', '', '[\n1]'), ('a', '', '2\n3'), ('a', '', '4')");
     assert!(project.litepost(&["run", "--until-idle"]).says("2 delivered, 1 dead"));
     assert_eq!(summary(&receiver), ["POST / [ 1]\n", "POST / 4\n"]);
@@ -163,7 +163,8 @@ fn the_body_is_encrypted_and_claimed_and_the_url_sees_the_original() {
     let receiver = accepting();
     let encryption = format!("connection.encryption = {{ key = 'a', keys.a = '{KEY}' }}");
     let claim = "connection.claim_check = { folder = 'claims', above_bytes = 1000 }";
-    let project = shop(&[&hook(&receiver, "/{payload.total}"), &encryption, claim, "body = 'hex(zeroblob(1000))'"]);
+    let project =
+        project_with_sink(&[&hook(&receiver, "/{payload.total}"), &encryption, claim, "body = 'hex(zeroblob(1000))'"]);
     insert_series(&project, 1, "500");
     std::fs::create_dir(project.path("claims")).unwrap();
     assert!(project.good(&["tail", "--preview", "shop.out"]).contains("claim_check"));
@@ -183,8 +184,14 @@ fn the_preview_is_the_request_without_its_secrets() {
     let sink = hook(&receiver, "/${HOOK}/{key}?token=s3cret-query").replace("//", "//me:s3cret-login@");
     let headers = "connection.headers = { X-Account = 's3cret-header', X-Api-Key = 's3cret-{key}' }";
     let signing = format!("connection.signing_secrets = ['whsec_{KEY}']");
-    let project =
-        shop(&[&sink, headers, &signing, LARGE, "topics = ['orders']", "body = \"json_array(key, '${PIN}')\""]);
+    let project = project_with_sink(&[
+        &sink,
+        headers,
+        &signing,
+        LARGE,
+        "topics = ['orders']",
+        "body = \"json_array(key, '${PIN}')\"",
+    ]);
     insert_series(&project, 3, "nullif(n, 1) * 50");
     project.good(&["enqueue", "--topic", "other", "--payload", "{}"]);
     project.write(".env", "HOOK=s3cret-path\nPIN=s3cret-pin\n");
@@ -213,8 +220,13 @@ mod system {
         for batch in [None, Some(""), Some("connection.batch = 'array'"), Some("connection.batch = 'ndjson'")] {
             let receiver = accepting();
             let sink = batch.map_or(FILE.to_owned(), |batch| format!("{}\n{batch}", hook(&receiver, "/")));
-            let project =
-                shop(&[&sink, LARGE, "body = 'iif(seq % 41, seq, json(topic))'", "lanes = 2", "batch_size = 30"]);
+            let project = project_with_sink(&[
+                &sink,
+                LARGE,
+                "body = 'iif(seq % 41, seq, json(topic))'",
+                "lanes = 2",
+                "batch_size = 30",
+            ]);
             insert_series(&project, 200, "iif(n % 37, n * n % 211, NULL)");
             project.litepost(&["run", "--until-idle"]);
 
@@ -237,10 +249,10 @@ mod system {
 
     #[test]
     fn a_changed_where_applies_from_then_on_and_the_history_stays_true() {
-        let project = shop(&[FILE, LARGE, "body = 'seq'"]);
+        let project = project_with_sink(&[FILE, LARGE, "body = 'seq'"]);
         insert_series(&project, 3, "n * 50");
         assert!(project.litepost(&["run", "--until-idle"]).says("1 delivered, 0 dead"));
-        let _relay = Daemon::start(&project, &["--admin", "127.0.0.1:0"], &[], None);
+        let _relay = project.relay();
         configure(&project, &[FILE, "body = 'seq'"]);
         project.good(&["reload"]);
         insert_series(&project, 1, "0");
@@ -267,7 +279,7 @@ mod system {
         /// `received` lists the positions at the destination.
         fn check(sink: &str, received: impl Fn(&Project) -> Vec<i64>) {
             for (before, after) in BEFORE.into_iter().flat_map(|before| AFTER.map(|after| (before, after))) {
-                let project = shop(&[sink, before]);
+                let project = project_with_sink(&[sink, before]);
                 insert(&project, "SELECT 'one key', '', '{}' FROM json_each('[1, 2, 3, 4]')");
                 let mut relay = project.command(&["run", "--until-idle"]);
                 assert_eq!(
@@ -295,8 +307,8 @@ mod system {
         #[test]
         fn a_file_gets_no_event_twice_or_out_of_order() {
             check(FILE, |project| {
-                let text = std::fs::read_to_string(project.path("out.jsonl")).unwrap();
-                lines(&text).iter().map(|line| line["seq"].as_i64().unwrap()).collect()
+                // Unlike `json_lines`, this fails on a line that the crash has cut off.
+                lines(&project.read("out.jsonl")).iter().map(|line| line["seq"].as_i64().unwrap()).collect()
             });
         }
 
@@ -308,7 +320,7 @@ mod system {
                 for after in ["", "where = 'seq > 2030'"] {
                     let receiver = accepting();
                     let sink = format!("{}\n{batch}", hook(&receiver, "/"));
-                    let project = shop(&[&sink, body_is_seq, "where = 'seq > 2030 AND seq % 3'"]);
+                    let project = project_with_sink(&[&sink, body_is_seq, "where = 'seq > 2030 AND seq % 3'"]);
                     insert_series(&project, 2_030, "0");
                     project.good(&["run", "--until-idle"]);
                     insert_series(&project, 70, "0");

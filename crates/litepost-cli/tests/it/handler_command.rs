@@ -2,8 +2,6 @@
 
 use litepost_testkit::cli::Project;
 
-use crate::support::column;
-
 /// Records each call, and acts on the event's type.
 const WORKER: &str = r"
 import json, os, sys, time
@@ -22,11 +20,10 @@ for call in map(json.loads, sys.stdin):
     print(json.dumps({'batch': call['batch'], 'outcomes': [outcome]}), flush=True)
 ";
 
-fn shop(settings: &str, jobs: &[&str]) -> Project {
+fn project_with_jobs(settings: &str, jobs: &[&str]) -> Project {
     let project = Project::new();
     let sink = "type = 'handler'\nordering = 'keyed'\nconnection.command = ['python3', 'worker.py']";
-    project
-        .write("litepost.toml", format!("[app.shop]\ndatabase = 'shop.db'\n[app.shop.sink.jobs]\n{sink}\n{settings}"));
+    project.configure(&format!("[app.shop]\ndatabase = 'shop.db'\n[app.shop.sink.jobs]\n{sink}\n{settings}"));
     project.write("worker.py", WORKER);
     project.good(&["migrate", "--database", "shop.db"]);
     for job in jobs {
@@ -36,8 +33,7 @@ fn shop(settings: &str, jobs: &[&str]) -> Project {
 }
 
 fn calls(project: &Project) -> Vec<String> {
-    let mut calls: Vec<_> =
-        std::fs::read_to_string(project.path("calls")).unwrap().lines().map(str::to_owned).collect();
+    let mut calls: Vec<_> = project.read("calls").lines().map(str::to_owned).collect();
     calls.sort();
     calls
 }
@@ -45,9 +41,9 @@ fn calls(project: &Project) -> Vec<String> {
 #[test]
 fn an_exit_or_a_timeout_costs_only_its_own_event_an_attempt() {
     let settings = "concurrency = 2\ntimeout = '3s'\nretry = { first = '1ms', max_attempts = 2 }";
-    let project = shop(settings, &["hang", "a", "crash", "b"]);
+    let project = project_with_jobs(settings, &["hang", "a", "crash", "b"]);
     let dead =
-        || column(&project.path("shop.db"), "SELECT seq FROM litepost_dead WHERE error_code IN ('timeout', 'exited')");
+        || project.column::<i64>("shop.db", "SELECT seq FROM litepost_dead WHERE error_code IN ('timeout', 'exited')");
     litepost_testkit::until("both jobs are dead letters", || {
         project.litepost(&["run", "--until-idle"]);
         dead().len() == 2
@@ -58,29 +54,29 @@ fn an_exit_or_a_timeout_costs_only_its_own_event_an_attempt() {
 #[test]
 fn a_failed_connection_uses_an_attempt_only_if_the_retries_are_configured() {
     for (settings, attempts) in [("", 0), ("retry = { first = '10m' }", 1)] {
-        let project = shop(settings, &["refused"]);
+        let project = project_with_jobs(settings, &["refused"]);
         project.litepost(&["run", "--until-idle"]);
-        assert_eq!(column(&project.path("shop.db"), "SELECT attempts FROM litepost_blocked"), [attempts]);
+        assert_eq!(project.column::<i64>("shop.db", "SELECT attempts FROM litepost_blocked"), [attempts]);
     }
 }
 
 #[test]
 fn the_keys_of_functions_are_refused() {
     for (key, value) in [("interpreter", "['ruby']"), ("processes", "1"), ("batch", "true"), ("python", "'a:b'")] {
-        let said = shop(&format!("connection.{key} = {value}"), &[]).bad(1, &["check"]);
+        let said = project_with_jobs(&format!("connection.{key} = {value}"), &[]).bad(1, &["check"]);
         assert!(said.contains("command") && said.contains(key), "{said}");
     }
 }
 
 #[test]
 fn a_crash_of_the_relay_ends_the_running_call() {
-    let project = shop("", &["hang"]);
-    let relay = crate::daemon::Daemon::start(&project, &["--admin", "127.0.0.1:0"], &[], None);
+    let project = project_with_jobs("", &["hang"]);
+    let mut relay = project.relay();
     let is_running = || {
-        let Ok(id) = std::fs::read_to_string(project.path("hanging")) else { return false };
+        let id = project.read("hanging");
         std::fs::read(format!("/proc/{id}/cmdline")).is_ok_and(|line| !id.is_empty() && !line.is_empty())
     };
-    litepost_testkit::until("the call has begun", is_running);
+    relay.until("the call has begun", |_| is_running());
     drop(relay);
     litepost_testkit::until("its process has ended", || !is_running());
 }
@@ -88,7 +84,7 @@ fn a_crash_of_the_relay_ends_the_running_call() {
 #[test]
 fn a_plain_script_is_told_to_speak_the_protocol() {
     for (script, has_hint) in [("pass", true), ("print('backing up')", true), ("print({})", true), ("exit(1)", false)] {
-        let project = shop("", &["backup"]);
+        let project = project_with_jobs("", &["backup"]);
         project.write("worker.py", script);
         let answer = project.litepost(&["run", "--until-idle"]);
         let hint = "must speak the exec protocol, and will be started again";
@@ -99,12 +95,9 @@ fn a_plain_script_is_told_to_speak_the_protocol() {
 #[test]
 fn a_slow_start_names_the_timeout() {
     for database in ["shop.db", "sho*.db"] {
-        let project = shop("timeout = '200ms'", &["a"]);
+        let project = project_with_jobs("timeout = '200ms'", &["a"]);
         project.write("worker.py", "import time; time.sleep(600)");
-        project.write(
-            "litepost.toml",
-            std::fs::read_to_string(project.path("litepost.toml")).unwrap().replace("shop.db", database),
-        );
+        project.configure(&project.read("litepost.toml").replace("shop.db", database));
         let answer = project.litepost(&["run", "--until-idle"]);
         assert!(answer.says("did not start within 200ms; raise `timeout`"), "{answer:#?}");
     }
@@ -112,8 +105,8 @@ fn a_slow_start_names_the_timeout() {
 
 #[test]
 fn check_advises_freshness_for_a_long_timeout() {
-    let project = shop("", &[]);
-    rusqlite::Connection::open(project.path("shop.db")).unwrap().execute_batch("PRAGMA journal_mode = WAL").unwrap();
+    let project = project_with_jobs("", &[]);
+    project.execute("shop.db", "PRAGMA journal_mode = WAL");
     for (app, sink, is_advised) in [
         ("", "timeout = '301s'", true),
         ("timeout = '1h'", "", true),
@@ -123,7 +116,7 @@ fn check_advises_freshness_for_a_long_timeout() {
         ("", "timeout = '1h'\n[admin]\nlisten = '127.0.0.1:0'\nfreshness = '2h'", false),
     ] {
         let handler = "[app.shop.sink.jobs]\ntype = 'handler'\nconnection.command = ['true']";
-        project.write("litepost.toml", format!("[app.shop]\ndatabase = 'shop.db'\n{app}\n{handler}\n{sink}"));
+        project.configure(&format!("[app.shop]\ndatabase = 'shop.db'\n{app}\n{handler}\n{sink}"));
         let answer = project.litepost(&["check", "--strict"]);
         assert_eq!((answer.code, answer.says("set `freshness`")), (0, is_advised), "{answer:#?}");
     }

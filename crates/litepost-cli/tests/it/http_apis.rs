@@ -5,15 +5,14 @@ use std::io::{Read as _, Write as _};
 use litepost_testkit::cli::Project;
 use serde_json::{Value, json};
 
-use crate::daemon::Daemon;
-use crate::expressions::{FILE, configure, hook, insert, insert_series, shop, summary};
+use crate::expressions::{FILE, configure, hook, insert, insert_series, project_with_sink, summary};
 use crate::receiver::Receiver;
 
 /// One attempt in each run.
 const RETRY: &str = "retry = { first = '1000h', cap = '1000h' }";
 
 fn status(project: &Project) -> Value {
-    serde_json::from_str::<Value>(&project.good(&["status", "--json"])).unwrap()["destinations"][0].take()
+    project.json(&["status"])["destinations"][0].take()
 }
 
 /// What became of the only event.
@@ -23,7 +22,7 @@ fn fate(project: &Project) -> &'static str {
     match (found["delivered"].as_i64(), found["dead"].as_i64(), found["condition"].as_str()) {
         (Some(1), ..) => "delivered",
         (_, Some(1), _) => "dead",
-        _ if crate::support::column(&project.path("shop.db"), attempts) == [1] => "attempt",
+        _ if project.column::<i64>("shop.db", attempts) == [1] => "attempt",
         _ => "pending",
     }
 }
@@ -49,7 +48,8 @@ fn delivered_if_judges_only_the_statuses_that_it_lists() {
     ] {
         let answer = body.to_owned();
         let receiver = Receiver::start(move |_| (code, answer.clone()));
-        let project = shop(&[&hook(&receiver, "/{key}"), &format!("connection.method = '{method}'"), rules, RETRY]);
+        let project =
+            project_with_sink(&[&hook(&receiver, "/{key}"), &format!("connection.method = '{method}'"), rules, RETRY]);
         insert_series(&project, 1, "1");
         assert_eq!((fate(&project), receiver.count("")), (expected, 1), "{method} {code} {body:.40}");
     }
@@ -66,7 +66,7 @@ fn a_body_that_breaks_off_is_no_response() {
             let _ = client.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 99\r\n\r\nfine so far");
         }
     });
-    let project = shop(&[&sink, "connection.delivered_if.2xx = \"response NOT LIKE '%error%'\"", RETRY]);
+    let project = project_with_sink(&[&sink, "connection.delivered_if.2xx = \"response NOT LIKE '%error%'\"", RETRY]);
     insert_series(&project, 1, "1");
     assert_eq!(fate(&project), "pending");
 }
@@ -79,7 +79,7 @@ fn a_refused_batch_is_resent_singly_and_only_the_start_of_its_answer_is_stored()
     });
     let connection = "connection.batch = 'array'\nconnection.headers.Authorization = 'Bearer t0ken-of-the-api'\n\
         connection.delivered_if.2xx = \"response NOT LIKE 'error%'\"";
-    let project = shop(&[&hook(&receiver, "/"), connection, "max_attempts = 1"]);
+    let project = project_with_sink(&[&hook(&receiver, "/"), connection, "max_attempts = 1"]);
     insert_series(&project, 5, "n");
     assert!(project.litepost(&["run", "--until-idle"]).says("4 delivered, 1 dead"));
     let dead = project.good(&["dead", "list", "--json"]);
@@ -92,7 +92,8 @@ fn the_first_matching_request_applies_to_the_original_event() {
     let requests = "connection.delivered_if.2xx = 'response = 1'\nconnection.requests = [\
         { when = \"type = 'deleted' OR NOT payload ->> 'public'\", method = 'DELETE', path = '/{key}', delivered_if.404 = '1' },\
         { when = \"type = 'saved'\", method = 'PUT', path = '/{key}?t=${TOKEN}' }, { when = \"type = 'ping'\" }]";
-    let project = shop(&[&hook(&receiver, "/posts/"), "ordering = 'strict'\nbody = \"payload -> 'row'\"", requests]);
+    let project =
+        project_with_sink(&[&hook(&receiver, "/posts/"), "ordering = 'strict'\nbody = \"payload -> 'row'\"", requests]);
     project.write(".env", "TOKEN=s3cretly\n");
     insert(
         &project,
@@ -112,7 +113,7 @@ fn the_first_matching_request_applies_to_the_original_event() {
 #[test]
 fn check_refuses_mistakes_at_their_line() {
     let receiver = Receiver::start(|_| (200, String::new()));
-    let project = shop(&[FILE]);
+    let project = project_with_sink(&[FILE]);
     for (mistake, path, message) in [
         ("connection.delivered_if.500 = '1'", "/", "use 2xx, or one status"),
         ("connection.delivered_if.201 = '1'", "/", "use 2xx, or one status"),
@@ -135,8 +136,8 @@ fn check_refuses_mistakes_at_their_line() {
 #[test]
 fn check_warns_of_traps_and_passes_with_strict() {
     let receiver = Receiver::start(|_| (200, String::new()));
-    let project = shop(&[FILE]);
-    rusqlite::Connection::open(project.path("shop.db")).unwrap().execute_batch("PRAGMA journal_mode = WAL").unwrap();
+    let project = project_with_sink(&[FILE]);
+    project.execute("shop.db", "PRAGMA journal_mode = WAL");
     let reads_404 = "connection.delivered_if.404 = '1'";
     for (settings, warning) in [
         (&["connection.method = { gone = 'delete' }"][..], Some("after any 404")),
@@ -167,19 +168,19 @@ fn check_warns_of_traps_and_passes_with_strict() {
 
 #[test]
 fn left_out_events_are_counted_once_and_keep_their_total_through_a_rename() {
-    let project = shop(&[FILE, "where = \"payload ->> 'total' > 100\""]);
+    let project = project_with_sink(&[FILE, "where = \"payload ->> 'total' > 100\""]);
     insert_series(&project, 110, "n");
     assert!(project.litepost(&["run", "--until-idle"]).says("shop.out: 10 delivered, 0 dead, 100 left out\n"));
     insert_series(&project, 1, "500");
     assert!(project.litepost(&["run", "--until-idle"]).says("shop.out: 1 delivered, 0 dead\n"));
 
-    let config = std::fs::read_to_string(project.path("litepost.toml")).unwrap();
-    project.write("litepost.toml", config.replace("sink.out", "sink.renamed"));
+    let config = project.read("litepost.toml");
+    project.configure(&config.replace("sink.out", "sink.renamed"));
     insert_series(&project, 3, "n");
     assert!(project.litepost(&["run", "--until-idle"]).says("0 delivered, 0 dead, 3 left out\n"));
     assert_eq!(status(&project)["left_out"], json!(103));
     assert!(project.good(&["status"]).contains("LEFT OUT"));
-    let metrics = Daemon::start(&project, &["--admin", "127.0.0.1:0"], &[], None).get("/metrics");
+    let (_, metrics) = project.relay().get("/metrics");
     assert!(metrics.contains("litepost_events_total{destination=\"shop.renamed\",outcome=\"left_out\"} 103\n"));
 }
 
@@ -203,10 +204,8 @@ mod system {
             (version_1, "connection.tls_root_cert = 'cert.pem'", "X.509 version 1"),
             (format!("{ca} {leaf}"), "", "self-signed, or its CA is not trusted"),
         ] {
-            let project = shop(&[FILE]);
-            assert!(
-                Command::new("sh").args(["-c", &make]).current_dir(project.folder()).output().unwrap().status.success()
-            );
+            let project = project_with_sink(&[FILE]);
+            assert_eq!(project.script(&make).code, 0);
             let mut server = Command::new("openssl");
             server.args("s_server -www -cert cert.pem -key key.pem -accept 127.0.0.1:0".split(' '));
             let mut server = server.current_dir(project.folder()).stdout(Stdio::piped()).spawn().unwrap();
@@ -227,10 +226,7 @@ fn check_notes_a_request_that_drops_the_rule_for_2xx() {
     for (own, is_noted) in [("", false), ("delivered_if.404 = 'true'", true), ("delivered_if.2xx = 'true'", false)] {
         let sink = "type = 'http'\nconnection.url = 'https://api.example'\nconnection.delivered_if.2xx = 'response'";
         let request = format!("[[app.shop.sink.api.connection.requests]]\n{own}");
-        project.write(
-            "litepost.toml",
-            format!("[app.shop]\ndatabase = 'shop.db'\n[app.shop.sink.api]\n{sink}\n{request}"),
-        );
+        project.configure(&format!("[app.shop]\ndatabase = 'shop.db'\n[app.shop.sink.api]\n{sink}\n{request}"));
         assert_eq!(project.litepost(&["check"]).says("any 2xx counts as delivered"), is_noted, "{own}");
     }
 }
@@ -240,7 +236,7 @@ fn check_warns_of_requests_that_never_apply() {
     let (project, entry) = (Project::new(), "[[app.shop.sink.api.connection.requests]]");
     for (first, is_noted) in [("", true), ("when = 'key IS NULL'", false)] {
         let sink = format!("type = 'http'\nconnection.url = 'https://api.example'\n{entry}\n{first}\n{entry}");
-        project.write("litepost.toml", format!("[app.shop]\ndatabase = 'shop.db'\n[app.shop.sink.api]\n{sink}"));
+        project.configure(&format!("[app.shop]\ndatabase = 'shop.db'\n[app.shop.sink.api]\n{sink}"));
         assert_eq!(project.litepost(&["check"]).says("has no `when`"), is_noted, "{first}");
     }
 }
@@ -248,7 +244,7 @@ fn check_warns_of_requests_that_never_apply() {
 #[test]
 fn a_response_without_the_field_gets_no_advice_to_repeat_it() {
     let receiver = Receiver::start(|_| (200, r#"{"id": "cus_1"}"#.into()));
-    let project = shop(&[&hook(&receiver, "/"), "connection.delivered_if.2xx = \"response ->> 'ok'\""]);
+    let project = project_with_sink(&[&hook(&receiver, "/"), "connection.delivered_if.2xx = \"response ->> 'ok'\""]);
     insert_series(&project, 1, "1");
     assert_eq!(fate(&project), "dead");
     let dead = project.good(&["dead", "list", "--json"]);
@@ -257,7 +253,7 @@ fn a_response_without_the_field_gets_no_advice_to_repeat_it() {
 
 #[test]
 fn an_error_in_a_requests_expression_shows_no_part_of_a_variable() {
-    let (receiver, project) = (Receiver::start(|_| (200, String::new())), shop(&[FILE]));
+    let (receiver, project) = (Receiver::start(|_| (200, String::new())), project_with_sink(&[FILE]));
     project.write(".env", "TOKEN=f3a9c1d2-b76e-c455\n");
     for mistake in [
         "connection.requests = [{ when = 'key = ${TOKEN}' }]",

@@ -2,26 +2,21 @@
 
 use std::time::Duration;
 
-use litepost_testkit::cli::Project;
-use litepost_testkit::until;
-use rusqlite::Connection;
-
-use crate::daemon::{Daemon, log_of};
-use crate::support::column;
+use litepost_testkit::cli::{Project, Relay};
 
 fn configure(project: &Project, keys: &str, destinations: &str) {
-    project.write("litepost.toml", format!("[app.shop]\ndatabase = 'shop.db'\nlease = '1s'\n{keys}\n{destinations}"));
+    project.configure(&format!("[app.shop]\ndatabase = 'shop.db'\nlease = '1s'\n{keys}\n{destinations}"));
 }
 
-fn start(project: &Project) -> Daemon {
-    Daemon::start(project, &["--admin", "127.0.0.1:0"], &[("LITEPOST_SHORT_TIMERS", "1")], None)
+fn start(project: &Project) -> Relay {
+    project.relay_with(&[("LITEPOST_SHORT_TIMERS", "1")])
 }
 
 #[test]
 fn a_db_dir_cannot_sleep() {
     let project = Project::new();
     let copy = "[app.shop.db.copy]\ntype = 'sqlite'\ntables = ['t']\nconnection = { path = 'copy.db' }";
-    project.write("litepost.toml", format!("[app.shop]\ndb_dir = 'data'\nsleep = '1h'\n{copy}"));
+    project.configure(&format!("[app.shop]\ndb_dir = 'data'\nsleep = '1h'\n{copy}"));
     let answer = project.litepost(&["check"]);
     assert!(answer.code == 1 && answer.says("does not apply to a db_dir"), "{answer:#?}");
 }
@@ -48,10 +43,10 @@ mod system {
         let statement = r#"{"sql": "INSERT INTO t VALUES (1)", "args": []}"#;
         let enqueue = || project.good(&["enqueue", "--topic", "t", "--type", "sql", "--payload", statement]);
         enqueue();
-        let _relay = start(&project);
+        let mut relay = start(&project);
         let sessions =
             || server.psql("SELECT sessions FROM pg_stat_database WHERE datname = 'copy'").parse::<u32>().unwrap();
-        until("the idle relay checks the ledger", || sessions() >= 2);
+        relay.until("the idle relay checks the ledger", |_| sessions() >= 2);
         let before = sessions();
         // Time for four more checks without the backoff.
         std::thread::sleep(Duration::from_secs(9));
@@ -61,7 +56,7 @@ mod system {
         restore();
         assert!(project.litepost(&["verify", "--remote"]).code == 1);
         enqueue();
-        until("the destination stops", || log_of(&project).contains("has lost data"));
+        relay.until_logged("has lost data");
     }
 
     #[test]
@@ -70,37 +65,37 @@ mod system {
         for journal_mode in ["WAL", "DELETE"] {
             let project = Project::new();
             configure(&project, "sleep = '1s'", SINK);
-            let application = Connection::open(project.path("shop.db")).unwrap();
+            let application = project.database("shop.db");
             application.pragma_update(None, "journal_mode", journal_mode).unwrap();
             project.good(&["migrate"]);
-            let relay = start(&project);
+            let mut relay = start(&project);
             let number = |sql: &str| application.query_row(sql, [], |row| row.get::<_, i64>(0)).unwrap();
-            let sleeps_after = |events: i64| {
+            let sleeps_after = |relay: &mut Relay, events: i64| {
                 let sql = format!(
                     "SELECT count(*) FROM litepost_cursor WHERE owner IS NULL AND holder IS NOT NULL AND delivered = {events}"
                 );
-                until("the relay delivers and closes the file", || number(&sql) == 1);
+                relay.until("the relay delivers and closes the file", |_| number(&sql) == 1);
             };
             application.execute_batch("INSERT INTO litepost_outbox (topic, payload) VALUES ('t', '1')").unwrap();
-            sleeps_after(1);
-            until("the event has its receipt", || number("SELECT count(*) FROM litepost_receipt") == 1);
+            sleeps_after(&mut relay, 1);
+            relay.until("the event has its receipt", |_| number("SELECT count(*) FROM litepost_receipt") == 1);
 
             let version = number("PRAGMA data_version");
             application.execute_batch("CREATE TABLE orders (id)").unwrap();
             // Only gives a relay that writes the time to do so.
             std::thread::sleep(Duration::from_secs(2));
-            assert!(relay.get("/ready").contains("200 OK") && project.good(&["status"]).contains("delivering"));
-            assert_eq!(number("PRAGMA data_version"), version, "{journal_mode}: {}", log_of(&project));
+            assert!(relay.get("/ready").0 == 200 && project.good(&["status"]).contains("delivering"));
+            assert_eq!(number("PRAGMA data_version"), version, "{journal_mode}: {}", relay.log());
 
             let later = "INSERT INTO litepost_outbox (topic, payload, deliver_after) VALUES ('t', '2', (unixepoch() + 4) * 1000)";
             application.execute_batch(later).unwrap();
-            sleeps_after(2);
+            sleeps_after(&mut relay, 2);
 
             configure(&project, "", SINK);
             project.good(&["reload"]);
-            let beat = || column(&project.path("shop.db"), "SELECT beat FROM litepost_cursor")[0];
+            let beat = || project.column::<i64>("shop.db", "SELECT beat FROM litepost_cursor")[0];
             let before = beat();
-            until("the relay stays awake without the key", || beat() > before + 6);
+            relay.until("the relay stays awake without the key", |_| beat() > before + 6);
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use litepost_testkit::cli::Project;
 use rusqlite::Connection;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::import_table::{IMPORT, application, delivered, number};
 
@@ -18,8 +18,8 @@ fn taken_over(tables: &str) -> (Project, Connection) {
 }
 
 fn set_limit(project: &Project, setting: &str) {
-    let config = std::fs::read_to_string(project.path("litepost.toml")).unwrap();
-    project.write("litepost.toml", config.replace("[app.shop]", &format!("[app.shop]\n{setting}")));
+    let config = project.read("litepost.toml");
+    project.configure(&config.replace("[app.shop]", &format!("[app.shop]\n{setting}")));
     project.good(&["migrate"]);
 }
 
@@ -29,7 +29,7 @@ fn repair(project: &Project, words: &str, flags: &[&str]) {
         let answer = project.litepost(&[check]);
         assert!(answer.code == code && answer.says(words), "{answer:#?}");
     }
-    let status: Value = serde_json::from_str(&project.good(&["status", "--json"])).unwrap();
+    let status = project.json(&["status"]);
     let command = status["unimported"][0]["command"].as_str().unwrap();
     project.good(&[&command.split(' ').skip(1).collect::<Vec<_>>(), flags].concat());
     assert!(!project.good(&["status"]).contains("import"));
@@ -151,7 +151,7 @@ fn a_schedule_is_kept_and_a_backoff_is_dropped() {
              ('counted', '2999-01-01', 2, NULL, 'pending'), ('refused', '2999-01-01', 0, 'timeout', 'pending'), \
              ('leased', '2999-01-01', 0, NULL, 'publishing')"
         );
-        let (_place, app) = taken_over(&format!("{}; {rows}", TABLE.replace("deliver_after", column)));
+        let (_project, app) = taken_over(&format!("{}; {rows}", TABLE.replace("deliver_after", column)));
         app.execute_batch(&rows).unwrap();
         let sql = "SELECT count(*) FROM litepost_outbox WHERE (deliver_after IS NOT NULL) = (payload = 'scheduled')";
         assert_eq!(number(&app, sql), 10, "{column}");
@@ -162,7 +162,7 @@ fn a_schedule_is_kept_and_a_backoff_is_dropped() {
 fn a_due_time_is_read_with_any_usual_offset() {
     let rows = "INSERT INTO outbox (due_at) VALUES ('2999-06-01T09:00:00+02:00'), ('2999-06-01T09:00:00.000000+0200'), \
         ('2999-06-01 09:00:00+02'), ('2999-06-01 07:00:00 UTC'), ('2999-06-01 04:00:00 -0300 -03 m=+1.5')";
-    let (_place, app) = taken_over(&format!("{}; {rows}", TABLE.replace("deliver_after", "due_at")));
+    let (_project, app) = taken_over(&format!("{}; {rows}", TABLE.replace("deliver_after", "due_at")));
     app.execute_batch(rows).unwrap();
     let sql = "SELECT count(*) FROM litepost_outbox WHERE deliver_after = unixepoch('2999-06-01 07:00:00') * 1000";
     assert_eq!(number(&app, sql), 10);
@@ -205,7 +205,7 @@ mod system {
         app.execute_batch("COMMIT").unwrap();
         let events = number(&app, "SELECT count(*) FROM litepost_outbox");
         assert_eq!(events, number(&app, "SELECT count(*) FROM outbox WHERE status = 'published'"));
-        let status: Value = serde_json::from_str(&project.good(&["status", "--json"])).unwrap();
+        let status = project.json(&["status"]);
         assert_eq!(status["unimported"][0]["rows"], number(&app, "SELECT count(*) FROM outbox") - events);
         assert!(events > 300, "{events}");
     }

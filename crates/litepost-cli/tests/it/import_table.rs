@@ -1,15 +1,12 @@
 //! `litepost import` of a status-column outbox.
 
 use std::collections::BTreeMap;
-use std::process::Stdio;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use litepost_testkit::cli::Project;
 use litepost_testkit::until_transient;
 use rusqlite::Connection;
 use serde_json::{Value, json};
-
-use crate::daemon::Daemon;
 
 const TABLE: &str = "CREATE TABLE OutboxEvents (EventID TEXT PRIMARY KEY, AggregateType TEXT, AggregateID TEXT, \
     AggregateVersion INTEGER, EventType TEXT DEFAULT 'Changed', Payload TEXT DEFAULT '{}', Status TEXT DEFAULT 'pending', \
@@ -21,8 +18,8 @@ pub(crate) const IMPORT: [&str; 3] = ["import", "--from", "app.db"];
 pub(crate) fn application(outbox: &str, tables: &str) -> (Project, Connection) {
     let project = Project::new();
     let sink = "[app.shop.sink.out]\ntype = 'file'\nconnection = { path = 'out.jsonl' }";
-    project.write("litepost.toml", format!("[app.shop]\ndatabase = '{outbox}'\n{sink}"));
-    let app = Connection::open(project.path("app.db")).unwrap();
+    project.configure(&format!("[app.shop]\ndatabase = '{outbox}'\n{sink}"));
+    let app = project.database("app.db");
     app.execute_batch(&format!("PRAGMA journal_mode = WAL; PRAGMA busy_timeout = 60000; {tables}")).unwrap();
     if outbox != "app.db" {
         project.good(&["migrate"]);
@@ -50,9 +47,8 @@ pub(crate) fn number(app: &Connection, sql: &str) -> i64 {
 pub(crate) fn delivered(project: &Project, fields: &[&str]) -> Value {
     project.good(&["run", "--until-idle"]);
     project.good(&["verify"]);
-    let lines = std::fs::read_to_string(project.path("out.jsonl")).unwrap_or_default();
-    let events = lines.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
-    events.map(|event| fields.iter().map(|field| event[field].clone()).collect::<Value>()).collect()
+    let events = project.json_lines("out.jsonl");
+    events.iter().map(|event| fields.iter().map(|field| event[field].clone()).collect::<Value>()).collect()
 }
 
 #[test]
@@ -64,12 +60,11 @@ fn events_keep_their_ids_order_and_versions_and_failed_ones_can_be_replayed() {
         app.execute_batch("UPDATE OutboxEvents SET LastError = 'refused', AttemptCount = 10 WHERE EventID = 'b'")
             .unwrap();
         let counts = |flags: &[&str]| {
-            let report: Value =
-                serde_json::from_str(&project.good(&[&IMPORT[..], &["--json"], flags].concat())).unwrap();
+            let report = project.json(&[&IMPORT[..], flags].concat());
             ["pending", "failed", "imported", "dead"].map(|name| report["table"][name].as_i64().unwrap())
         };
         assert_eq!([counts(&["--dry-run"]), counts(&[]), counts(&[])], [[2, 1, 0, 0], [2, 1, 2, 1], [0; 4]]);
-        let outbox = Connection::open(project.path(outbox)).unwrap();
+        let outbox = project.database(outbox);
         for key in ["1", "2", "3"] {
             enqueue(&outbox, key, key);
         }
@@ -149,14 +144,14 @@ fn a_row_that_cannot_be_imported_is_named_and_nothing_changes() {
 fn an_import_that_would_reorder_or_strand_events_is_refused() {
     let (project, app) = application("app.db", TABLE);
     insert(&app, &[("a", "1", 1, "failed"), ("b", "1", 2, "pending")]);
-    let config = std::fs::read_to_string(project.path("litepost.toml")).unwrap();
+    let config = project.read("litepost.toml");
     for (keys, message) in
         [("topics = ['other']", "no configured destination"), ("on_dead = 'hold'", "must not overtake")]
     {
-        project.write("litepost.toml", format!("{config}\n{keys}"));
+        project.configure(&format!("{config}\n{keys}"));
         assert!(project.bad(1, &IMPORT).contains(message));
     }
-    project.write("litepost.toml", config);
+    project.configure(&config);
     project.good(&["migrate"]);
     enqueue(&app, "early", "1");
     enqueue(&app, "too", "1");
@@ -187,7 +182,7 @@ fn a_batch_that_reached_another_file_but_was_not_marked_is_not_copied_again() {
     let (project, app) = application("other.db", &format!("{TABLE}; {trap}"));
     insert(&app, &[("a", "1", 1, "pending"), ("b", "2", 1, "failed"), ("c", "1", 2, "pending")]);
     assert_ne!(project.litepost(&IMPORT).code, 0);
-    let outbox = Connection::open(project.path("other.db")).unwrap();
+    let outbox = project.database("other.db");
     assert_eq!(number(&outbox, "SELECT count(*) FROM litepost_outbox"), 2);
     assert_eq!(app.execute("UPDATE OutboxEvents SET Status = 'publishing' WHERE Status = 'pending'", []), Ok(0));
     app.execute_batch("DROP TRIGGER trap").unwrap();
@@ -290,12 +285,11 @@ mod system {
             );
             app.execute(&rows, [0, BACKLOG - 1]).unwrap();
             project.good(&["migrate"]);
-            let mut relay = Daemon::start(&project, &["--admin", "127.0.0.1:0"], &[], None);
+            let mut relay = project.relay();
             let stop = AtomicBool::new(false);
             let written = std::thread::scope(|scope| {
                 let writer = scope.spawn(|| {
-                    let app = Connection::open(project.path("app.db")).unwrap();
-                    app.execute_batch("PRAGMA busy_timeout = 60000").unwrap();
+                    let app = project.database("app.db");
                     let mut n = BACKLOG;
                     // The limit ends the thread if the test has failed.
                     while !stop.load(Ordering::Relaxed) && n < 20 * BACKLOG {
@@ -306,12 +300,11 @@ mod system {
                     n
                 });
                 for goal in [1, 500, 1_000, BACKLOG] {
-                    let mut import = project.command(&IMPORT).stdout(Stdio::null()).spawn().unwrap();
+                    let import = project.start(&IMPORT);
                     until_transient("rows are imported", || {
                         number(&app, "SELECT count(PublishedAt) FROM OutboxEvents") >= goal
                     });
-                    import.kill().unwrap();
-                    import.wait().unwrap();
+                    drop(import);
                 }
                 project.good(&IMPORT);
                 stop.store(true, Ordering::Relaxed);
@@ -320,8 +313,7 @@ mod system {
             if outbox != "app.db" {
                 project.good(&IMPORT);
             }
-            crate::daemon::terminate(&relay.child);
-            assert!(relay.child.wait().unwrap().success());
+            assert_eq!(relay.terminate(), Some(0));
             let (events, mut versions) = (delivered(&project, &["key", "version"]), BTreeMap::new());
             for event in events.as_array().unwrap() {
                 let version = versions.entry(event[0].to_string()).or_insert(0);
@@ -336,9 +328,9 @@ mod system {
     fn rows_beyond_a_limit_are_refused_before_anything_changes() {
         for (limit, value) in [("max_pending", "2"), ("max_pending_bytes", "'2KiB'"), ("max_payload_bytes", "'1KiB'")] {
             let (project, app) = application("app.db", JOBS);
-            let config = std::fs::read_to_string(project.path("litepost.toml")).unwrap();
+            let config = project.read("litepost.toml");
             let set = |value: &str| {
-                project.write("litepost.toml", config.replace("[app.shop]", &format!("[app.shop]\n{limit} = {value}")));
+                project.configure(&config.replace("[app.shop]", &format!("[app.shop]\n{limit} = {value}")));
                 project.good(&["migrate"]);
             };
             set(value);

@@ -7,7 +7,7 @@ use litepost_testkit::cli::Project;
 use serde_json::{Value, json};
 
 use crate::aside::{outbox, route, routed_format_1, settle, write};
-use crate::recovery::{HOLD, applied, run, shop, target};
+use crate::recovery::{self, HOLD, applied, run, target};
 use crate::system::moved::{before, move_b};
 
 const REPLAY: [&str; 7] = ["dead", "replay", "--in-order", "--destination", "shop.copy", "--key", "k"];
@@ -18,7 +18,7 @@ fn statement(n: i64) -> String {
 
 /// A destination that holds keys and rejects the numbers 1 and 2.
 fn holding() -> Project {
-    let project = shop("");
+    let project = recovery::shop("");
     route(&project, HOLD, &["a"]);
     target(&project, "INSERT INTO bad VALUES (1), (2)");
     project
@@ -78,7 +78,7 @@ fn status_recommends_a_replay_in_order_only_if_it_would_work() {
 
 #[test]
 fn an_edit_that_is_rejected_holds_the_key_again_and_where_follows_the_held_event() {
-    let project = shop("");
+    let project = recovery::shop("");
     route(&project, &format!("{HOLD}\nretain = '1h'"), &["a"]);
     target(&project, "INSERT INTO bad VALUES (1), (2)");
     write(&project, &[("a", "k", 1), ("a", "k", 3)]);

@@ -11,9 +11,10 @@ fn run_line(project: &Project, line: &str) -> Answer {
 }
 
 /// An outbox with one sink, which has started.
-fn shop() -> Project {
-    let project = Project::new();
-    project.configure("[app.a]\ndatabase = 'a.db'\n[app.a.sink.out]\ntype = 'file'\nconnection.path = 'out.jsonl'\n");
+fn project_with_started_sink() -> Project {
+    let project = Project::with_config(
+        "[app.a]\ndatabase = 'a.db'\n[app.a.sink.out]\ntype = 'file'\nconnection.path = 'out.jsonl'\n",
+    );
     project.good(&["migrate"]);
     project.good(&["run", "--until-idle"]);
     project
@@ -28,7 +29,7 @@ fn inbox() -> Project {
 
 #[test]
 fn a_repeated_option_keeps_its_last_value_and_names_the_others() {
-    let project = shop();
+    let project = project_with_started_sink();
     for key in ["1", "2"] {
         project.good(&["enqueue", "--topic", "t", "--key", key, "--payload", "{}"]);
     }
@@ -41,7 +42,7 @@ fn a_repeated_option_keeps_its_last_value_and_names_the_others() {
 
 #[test]
 fn a_repeated_option_is_found_in_every_spelling_and_command() {
-    let project = shop();
+    let project = project_with_started_sink();
     for (line, expected) in [
         ("verify -d x.db -d a.db", "--database is given more than once, and 'x.db' is"),
         ("status -dx.db --database=y.db --datab a.db", "--database is given more than once, and 'x.db', 'y.db' are"),
@@ -65,7 +66,7 @@ fn a_repeated_option_is_found_in_every_spelling_and_command() {
 
 #[test]
 fn a_repetition_that_loses_nothing_or_is_refused_gets_no_warning() {
-    let project = shop();
+    let project = project_with_started_sink();
     for line in ["status -d a.db --database a.db --json --json", "init new --topic x --topic y", "doctor -d x -d y"] {
         let answer = run_line(&project, line);
         assert!(!answer.says("more than once"), "{line}: {}", answer.stderr);
@@ -75,7 +76,7 @@ fn a_repetition_that_loses_nothing_or_is_refused_gets_no_warning() {
 #[cfg(unix)]
 #[test]
 fn a_supervisor_warns_once_and_leaves_the_application_s_options_alone() {
-    let answer = run_line(&shop(), "run -c x -c litepost.toml -- true -c y -c z");
+    let answer = run_line(&project_with_started_sink(), "run -c x -c litepost.toml -- true -c y -c z");
     assert_eq!((answer.code, warnings(&answer)), (0, vec!["--config is given more than once, and 'x' is ignored"]));
 }
 
@@ -109,7 +110,7 @@ fn inbox_claim_warns_if_no_command_follows_the_dashes() {
 
 #[test]
 fn enqueue_warns_once_of_exported_dead_letters() {
-    let project = shop();
+    let project = project_with_started_sink();
     project.write("events.jsonl", "{\"topic\": \"t\", \"payload\": 1}\n".repeat(2));
     assert_eq!(run_line(&project, "enqueue --jsonl events.jsonl").stderr, "");
     project.good(&["skip", "a.out", "--all"]);

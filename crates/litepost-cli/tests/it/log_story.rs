@@ -2,14 +2,10 @@
 
 use std::fmt::Write as _;
 
-use litepost_testkit::cli::Project;
+use litepost_testkit::cli::{Project, Relay};
 use litepost_testkit::http::{HttpServer, Reply};
 use litepost_testkit::servers::{MariaDb, Postgres};
-use litepost_testkit::until;
 use serde_json::{Value, json};
-
-use crate::daemon::{Daemon, log_of, terminate};
-use crate::support::column;
 
 /// A handler that raises an error which quotes the payload.
 const PROGRAM: &str = "\
@@ -17,9 +13,9 @@ def refuse(event):
     raise ValueError(f'cannot mail {event.payload}')
 ";
 
-fn shop(destination: &str, events: usize) -> Project {
-    let project = Project::new();
-    project.write("litepost.toml", format!("[app.shop]\ndatabase = 'shop.db'\n[app.shop.sink.out]\n{destination}"));
+fn project_with_mails(destination: &str, events: usize) -> Project {
+    let project =
+        Project::with_config(&format!("[app.shop]\ndatabase = 'shop.db'\n[app.shop.sink.out]\n{destination}"));
     project.good(&["migrate", "--create", "--database", "shop.db"]);
     let mut lines = String::new();
     for n in 0..events {
@@ -31,24 +27,23 @@ fn shop(destination: &str, events: usize) -> Project {
     project
 }
 
-fn lines(project: &Project, message: &str) -> Vec<Value> {
-    let log = log_of(project);
-    let lines = log.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
-    lines.filter(|line| line["message"].as_str().is_some_and(|text| text.contains(message))).collect()
+fn lines(relay: &Relay, message: &str) -> Vec<Value> {
+    let has_message = |line: &Value| line["message"].as_str().is_some_and(|text| text.contains(message));
+    relay.records().into_iter().filter(has_message).collect()
 }
 
 #[test]
 fn an_outage_is_logged_when_it_begins_and_when_it_ends() {
     // The destination's directory cannot be created while a file has its name.
-    let project = shop("type = 'file'\nconnection.path = 'out/events.jsonl'", 3);
+    let project = project_with_mails("type = 'file'\nconnection.path = 'out/events.jsonl'", 3);
     project.write("out", "");
-    let _relay = Daemon::start(&project, &["--admin", "127.0.0.1:0"], &[], None);
-    until("the outage is logged", || !lines(&project, "destination unavailable").is_empty());
+    let mut relay = project.relay();
+    relay.until("the outage is logged", |relay| !lines(relay, "destination unavailable").is_empty());
     std::fs::remove_file(project.path("out")).unwrap();
     std::fs::create_dir_all(project.path("out")).unwrap();
-    until("its end is logged", || !lines(&project, "destination available again").is_empty());
-    let [began, ended] = ["destination unavailable", "available again"].map(|message| lines(&project, message));
-    assert_eq!([began.len(), ended.len()], [1, 1], "{}", log_of(&project));
+    relay.until("its end is logged", |relay| !lines(relay, "destination available again").is_empty());
+    let [began, ended] = ["destination unavailable", "available again"].map(|message| lines(&relay, message));
+    assert_eq!([began.len(), ended.len()], [1, 1], "{}", relay.log());
     assert!(began[0]["error"].as_str().unwrap().contains("events.jsonl") && ended[0]["destination"] == "shop.out");
 }
 
@@ -56,7 +51,7 @@ const VALUES: [&str; 4] = ["Zoe", "73914", "zoe@example.org", "0482"];
 
 /// Delivers `payloads`, whose errors contain `message`. No value may be logged at any level, but each is stored.
 fn assert_values_are_not_logged(project: &Project, destination: &str, payloads: [Value; 4], message: &str) {
-    project.write("litepost.toml", format!("[app.shop]\ndatabase = 'shop.db'\n{destination}\nmax_attempts = 1"));
+    project.configure(&format!("[app.shop]\ndatabase = 'shop.db'\n{destination}\nmax_attempts = 1"));
     project.good(&["migrate", "--create", "--database", "shop.db"]);
     for payload in payloads {
         let kind = if payload["sql"].is_string() { "sql" } else { "Registered" };
@@ -64,14 +59,14 @@ fn assert_values_are_not_logged(project: &Project, destination: &str, payloads: 
     }
     let client = concat!(env!("CARGO_MANIFEST_DIR"), "/../../clients/python/src");
     let variables = [("PYTHONPATH", client), ("LOG_LEVEL", "trace")];
-    let _relay = Daemon::start(project, &["--admin", "127.0.0.1:0"], &variables, None);
-    until("all are dead letters", || lines(project, "became a dead letter").len() == VALUES.len());
-    for line in lines(project, "became a dead letter") {
+    let mut relay = project.relay_with(&variables);
+    relay.until("all are dead letters", |relay| lines(relay, "became a dead letter").len() == VALUES.len());
+    for line in lines(&relay, "became a dead letter") {
         assert!(line["error"].as_str().unwrap().contains(message), "{line}");
     }
     let stored = project.good(&["dead", "list", "--json"]);
     assert!(VALUES.iter().all(|value| stored.contains(&format!("<{value}>"))), "{stored}");
-    let log = log_of(project);
+    let log = relay.log();
     // A number may also be part of a time or an id.
     let leaks = |line: &&str| VALUES.iter().any(|value| line.contains(&format!("<{value}>")));
     assert_eq!(log.lines().filter(leaks).collect::<Vec<_>>(), [""; 0]);
@@ -99,7 +94,8 @@ fn the_summary_of_a_run_has_no_payload() {
     let server = HttpServer::start();
     server.answer_next(vec![Reply { body: "no user private-0@example.com".into(), ..Reply::status(500) }; 100]);
     let connection = format!("{{ url = '{}', allow_private_addresses = true }}", server.url("/hook"));
-    let said = shop(&format!("type = 'http'\nconnection = {connection}"), 1).bad(1, &["run", "--until-idle"]);
+    let said =
+        project_with_mails(&format!("type = 'http'\nconnection = {connection}"), 1).bad(1, &["run", "--until-idle"]);
     assert!(said.contains("0 dead; unavailable") && said.contains("no user") && !said.contains("example"), "{said}");
 }
 
@@ -111,7 +107,7 @@ mod system {
         let (postgres, maria, project) = (Postgres::start(), MariaDb::start(), Project::new());
         postgres.psql("CREATE TABLE t (n integer)");
         maria.sql("CREATE TABLE t (n integer)");
-        rusqlite::Connection::open(project.path("copy.db")).unwrap().execute_batch("CREATE TABLE t (n)").unwrap();
+        project.execute("copy.db", "CREATE TABLE t (n)");
         let sqlite = format!("path = '{}'", project.path("copy.db").display());
         for (kind, connection, value, message) in [
             (
@@ -133,20 +129,21 @@ mod system {
     #[test]
     fn each_failure_is_logged_or_counted_once() {
         const EVENTS: usize = 50;
-        let project = shop("type = 'handler'\nmax_attempts = 2\nconnection.python = 'mails:refuse'", EVENTS);
+        let project =
+            project_with_mails("type = 'handler'\nmax_attempts = 2\nconnection.python = 'mails:refuse'", EVENTS);
         project.write("mails.py", PROGRAM);
         let client = concat!(env!("CARGO_MANIFEST_DIR"), "/../../clients/python/src");
-        let mut relay = Daemon::start(&project, &["--admin", "127.0.0.1:0"], &[("PYTHONPATH", client)], None);
-        let dead = || column(&project.path("shop.db"), "SELECT count(*) FROM litepost_dead");
-        until("all are dead letters", || dead() == [i64::try_from(EVENTS).unwrap()]);
-        terminate(&relay.child);
-        relay.child.wait().unwrap();
+        let mut relay = project.relay_with(&[("PYTHONPATH", client)]);
+        let dead = || project.column::<i64>("shop.db", "SELECT count(*) FROM litepost_dead");
+        relay.until("all are dead letters", |_| dead() == [i64::try_from(EVENTS).unwrap()]);
+        relay.terminate();
 
+        let log = relay.log();
         for (level, each, rest) in [
             ("WARN", "event rejected", "more events were rejected"),
             ("ERROR", "became a dead letter", "more events became dead letters"),
         ] {
-            let (each, rest) = (lines(&project, each), lines(&project, rest));
+            let (each, rest) = (lines(&relay, each), lines(&relay, rest));
             for line in &each {
                 assert_eq!([&line["level"], &line["destination"]], [level, "shop.out"], "{line}");
                 assert_eq!(line["event_id"], format!("id-{}", line["seq"].as_i64().unwrap() - 1), "{line}");
@@ -154,17 +151,9 @@ mod system {
                 assert!(line["traceback"].as_str().unwrap().contains("in refuse"), "{line}");
             }
             let counted: u64 = rest.iter().map(|line| line["count"].as_u64().unwrap()).sum();
-            assert!(
-                !each.is_empty() && each.len() + usize::try_from(counted).unwrap() <= EVENTS,
-                "{}",
-                log_of(&project)
-            );
-            assert!(
-                level == "WARN" || each.len() + usize::try_from(counted).unwrap() == EVENTS,
-                "{}",
-                log_of(&project)
-            );
+            assert!(!each.is_empty() && each.len() + usize::try_from(counted).unwrap() <= EVENTS, "{log}");
+            assert!(level == "WARN" || each.len() + usize::try_from(counted).unwrap() == EVENTS, "{log}");
         }
-        assert!(!log_of(&project).contains("private-"), "{}", log_of(&project));
+        assert!(!log.contains("private-"), "{log}");
     }
 }

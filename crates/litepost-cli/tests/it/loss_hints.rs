@@ -9,7 +9,7 @@ const TARGET: &str =
 const SCHEMA: &str = "CREATE TABLE orders (id); CREATE TABLE lines (order_id);
     CREATE TRIGGER cascade AFTER DELETE ON orders BEGIN DELETE FROM lines WHERE order_id = old.id; END";
 
-fn shop(app_keys: &str) -> Project {
+fn project_with_target(app_keys: &str) -> Project {
     let project = Project::new();
     let is_db_dir = app_keys.contains("db_dir");
     let table_order = if is_db_dir { "ordered_tables = true" } else { "" };
@@ -59,7 +59,7 @@ fn lines(project: &Project) -> Vec<i64> {
 #[test]
 fn the_rewind_for_a_db_dir_covers_all_tables() {
     const REWIND: &str = "litepost rewind shop.copy --lost";
-    let project = shop("db_dir = 'data'\nretain = '1h'");
+    let project = project_with_target("db_dir = 'data'\nretain = '1h'");
     lose_second_order(&project);
 
     let mut reports = Vec::from(remote_reports(&project));
@@ -86,7 +86,7 @@ fn the_rewind_for_a_db_dir_covers_all_tables() {
 #[test]
 fn the_rewind_after_pruning_starts_at_the_oldest_event() {
     const REWIND: &str = "litepost rewind shop.copy --lost --to 6";
-    let project = shop("database = 'shop.db'");
+    let project = project_with_target("database = 'shop.db'");
     lose_second_order(&project);
     for report in remote_reports(&project) {
         assert_eq!(suggested(&report, "rewind"), REWIND);
@@ -108,7 +108,7 @@ fn the_rewind_after_pruning_starts_at_the_oldest_event() {
 
 #[test]
 fn a_pruned_table_of_a_db_dir_gets_no_rewind() {
-    let project = shop("db_dir = 'data'");
+    let project = project_with_target("db_dir = 'data'");
     lose_second_order(&project);
     for report in remote_reports(&project).into_iter().chain([project.bad(1, &["rewind", "shop.copy", "--lost"])]) {
         assert!(report.contains("events before 4 are pruned") && !report.contains("--to"), "{report}");

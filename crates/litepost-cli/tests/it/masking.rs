@@ -1,22 +1,18 @@
 //! Short and encoded secrets that a destination repeats are neither stored nor shown.
 
 use litepost_testkit::cli::{Answer, Project};
-use litepost_testkit::until;
 
-use crate::daemon::{Daemon, log_of};
 use crate::receiver::Receiver;
-use crate::support::column;
 
-fn shop(section: &str) -> Project {
-    let project = Project::new();
-    project.write("litepost.toml", format!("[app.shop]\ndatabase = 'shop.db'\nmax_attempts = 1\n{section}\n"));
+fn project_with_event(section: &str) -> Project {
+    let project = Project::with_config(&format!("[app.shop]\ndatabase = 'shop.db'\nmax_attempts = 1\n{section}\n"));
     project.good(&["migrate", "--database", "shop.db"]);
     project.good(&["enqueue", "--database", "shop.db", "--topic", "t", "--payload", "1"]);
     project
 }
 
 fn webhook(url: &str) -> Project {
-    shop(&format!(
+    project_with_event(&format!(
         "[app.shop.sink.out]\ntype = 'webhook'\nconnection = {{ url = '{url}', allow_private_addresses = true }}"
     ))
 }
@@ -31,7 +27,7 @@ fn output(project: &Project) -> String {
 #[test]
 fn a_secret_that_a_program_prints_is_masked() {
     let connection = "{ command = ['sh', '-c', 'echo denied for $KEY >&2; exit 3'], env = { KEY = '${TOKEN}' } }";
-    let project = shop(&format!("[app.shop.sink.out]\ntype = 'exec'\nconnection = {connection}"));
+    let project = project_with_event(&format!("[app.shop.sink.out]\ntype = 'exec'\nconnection = {connection}"));
     project.write(".env", "TOKEN=Zq\n");
     let shown = output(&project);
     assert!(shown.contains("denied for ${TOKEN}") && !shown.contains("Zq"), "{shown}");
@@ -42,12 +38,12 @@ fn a_rotated_secret_is_masked() {
     let server = Receiver::start(|head| (if head.contains("/old") { 401 } else { 400 }, head.to_owned()));
     let project = webhook(&format!("http://{}/${{file:token}}", server.address));
     project.write("token", "old");
-    let _relay = Daemon::start(&project, &["--admin", "127.0.0.1:0"], &[], None);
-    until("the old one is refused", || server.count("POST /old") > 0);
+    let mut relay = project.relay();
+    relay.until("the old one is refused", |_| server.count("POST /old") > 0);
     project.write("next", "Zq");
     std::fs::rename(project.path("next"), project.path("token")).unwrap();
-    until("the event is dead", || column(&project.path("shop.db"), "SELECT count(*) FROM litepost_dead") == [1]);
-    let shown = project.good(&["dead", "export"]) + &log_of(&project);
+    relay.until("the event is dead", |_| project.column::<i64>("shop.db", "SELECT count(*) FROM litepost_dead") == [1]);
+    let shown = project.good(&["dead", "export"]) + &relay.log();
     assert!(shown.contains("POST /***") && !shown.contains("Zq"), "{shown}");
 }
 
@@ -55,8 +51,7 @@ fn a_rotated_secret_is_masked() {
 fn a_malformed_database_url_is_refused_without_its_password() {
     let project = Project::new();
     for url in ["postgres//app:Zq7X@db/shop", "postgress:/app:Zq7X@db/shop", "app:Zq7X@db"] {
-        project
-            .write("litepost.toml", format!("[app.shop]\ndatabase = '{url}'\n[app.shop.sink.out]\ntype = 'stdout'\n"));
+        project.configure(&format!("[app.shop]\ndatabase = '{url}'\n[app.shop.sink.out]\ntype = 'stdout'\n"));
         for arguments in [
             &["migrate", "--create", "--database", url][..],
             &["check"],
@@ -75,7 +70,9 @@ fn a_malformed_database_url_is_refused_without_its_password() {
         ("mysql", "mysql://app:1?Zq7X@db/shop"),
         ("mysql", "mysql://app:a Zq7X@db:x/shop"),
     ] {
-        let project = shop(&format!("[app.shop.db.out]\ntype = '{kind}'\ntables = ['t']\nconnection.url = '{url}'"));
+        let project = project_with_event(&format!(
+            "[app.shop.db.out]\ntype = '{kind}'\ntables = ['t']\nconnection.url = '{url}'"
+        ));
         let answer = project.litepost(&["check"]);
         assert!(answer.code == 1 && !answer.says("Zq7X"), "{answer:?}");
     }

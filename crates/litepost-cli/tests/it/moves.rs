@@ -1,17 +1,14 @@
 //! `start = "continue"`, sinks that a rollback has removed, and staging copies.
 
 use litepost_testkit::cli::Project;
-use litepost_testkit::until;
 
-use crate::daemon::{Daemon, log_of};
-use crate::edits::{config, received, shop, write};
-use crate::support::column;
+use crate::edits::{config, project_with_sinks, received, write};
 
 const CONTINUE: &str = "retain = '1d'\nstart = 'continue'";
 
 /// `app` replaces the app's `retain`.
 fn configure(project: &Project, app: &str, sinks: &str) {
-    project.write("litepost.toml", config(sinks).replace("retain = '1d'", app));
+    project.configure(&config(sinks).replace("retain = '1d'", app));
 }
 
 fn run(project: &Project, app: &str, sinks: &str) {
@@ -21,7 +18,7 @@ fn run(project: &Project, app: &str, sinks: &str) {
 
 #[test]
 fn a_successor_gets_what_any_giver_has_pending_and_a_sink_beside_it_gets_everything() {
-    let (project, before) = (shop("audit:audit:a"), "audit:audit:a one:one:a,b two:two:a,b");
+    let (project, before) = (project_with_sinks("audit:audit:a"), "audit:audit:a one:one:a,b two:two:a,b");
     write(&project, &["a", "a"]);
     run(&project, CONTINUE, before);
     project.good(&["pause", "shop.two"]);
@@ -41,7 +38,7 @@ fn a_successor_gets_what_any_giver_has_pending_and_a_sink_beside_it_gets_everyth
 fn a_sink_beside_a_successor_gets_everything_whenever_events_came_during_a_rollback() {
     let (before, after) = ("old:old:a,b", "old:old:b new:new:a");
     for steps_with_events in 1..16_u32 {
-        let project = shop(before);
+        let project = project_with_sinks(before);
         for (step, sinks) in [before, after, before, after].into_iter().enumerate() {
             write(&project, &["a"][..usize::from(steps_with_events >> step & 1 == 1)]);
             run(&project, CONTINUE, sinks);
@@ -55,7 +52,7 @@ fn a_sink_beside_a_successor_gets_everything_whenever_events_came_during_a_rollb
 
 #[test]
 fn a_topic_can_move_in_two_edits() {
-    let project = shop("old:old:a,b");
+    let project = project_with_sinks("old:old:a,b");
     write(&project, &["a", "a"]);
     run(&project, CONTINUE, "audit:audit:a old:old:a,b");
     run(&project, CONTINUE, "audit:audit:a old:old:b");
@@ -66,8 +63,8 @@ fn a_topic_can_move_in_two_edits() {
 
 #[test]
 fn check_advises_continue_only_for_a_sink_that_takes_a_topic_over() {
-    let project = shop("old:old:a,b");
-    rusqlite::Connection::open(project.path("shop.db")).unwrap().execute_batch("PRAGMA journal_mode = WAL").unwrap();
+    let project = project_with_sinks("old:old:a,b");
+    project.execute("shop.db", "PRAGMA journal_mode = WAL");
     write(&project, &["a", "b"]);
     run(&project, "retain = '1d'", "old:old:a,b");
     for (sinks, start, is_advised) in [
@@ -78,7 +75,7 @@ fn check_advises_continue_only_for_a_sink_that_takes_a_topic_over() {
         ("old:old:b new:old:a", "", false),
         ("old:old:a,b new:new:a", "", false),
     ] {
-        project.write("litepost.toml", config(sinks) + start);
+        project.configure(&(config(sinks) + start));
         let answer = project.litepost(&["check", "--strict"]);
         assert_eq!((answer.code, answer.says("start = \"continue\" in [app.shop]")), (0, is_advised), "{answer:?}");
     }
@@ -87,17 +84,17 @@ fn check_advises_continue_only_for_a_sink_that_takes_a_topic_over() {
 #[test]
 fn a_removed_sink_holds_the_log_only_from_its_own_first_event() {
     for (topics, cursor) in [("sms", 3), ("sms*", 1)] {
-        let (project, all) = (shop("mail:mail:mail"), format!("mail:mail:mail sms:sms:{topics}"));
-        let number = |sql| column(&project.path("shop.db"), sql)[0];
+        let (project, all) = (project_with_sinks("mail:mail:mail"), format!("mail:mail:mail sms:sms:{topics}"));
+        let number = |sql| project.column::<i64>("shop.db", sql)[0];
         write(&project, &["sms"]);
         run(&project, "", &all);
         write(&project, &["mail", "mail", "sms", "mail"]);
         configure(&project, "", "mail:mail:mail");
-        let relay = Daemon::start(&project, &["--admin", "127.0.0.1:0"], &[], None);
-        until("the relay warns", || log_of(&project).contains("shop.sms is not in the configuration"));
+        let mut relay = project.relay();
+        relay.until_logged("shop.sms is not in the configuration");
         assert_eq!(number("SELECT acked FROM litepost_cursor WHERE destination = 'shop.sms'"), cursor);
-        until("passed events are pruned", || number("SELECT min(seq) FROM litepost_outbox") > cursor);
-        assert!(relay.get("/ready").starts_with("HTTP/1.1 200"));
+        relay.until("passed events are pruned", |_| number("SELECT min(seq) FROM litepost_outbox") > cursor);
+        assert_eq!(relay.get("/ready").0, 200);
         drop(relay);
 
         run(&project, "", &all);
@@ -108,7 +105,7 @@ fn a_removed_sink_holds_the_log_only_from_its_own_first_event() {
 
 #[test]
 fn no_sink_of_a_staging_copy_gains_an_event_of_the_original() {
-    let (production, staging) = (shop("mail:mail:a"), shop("mail:mail:a"));
+    let (production, staging) = (project_with_sinks("mail:mail:a"), project_with_sinks("mail:mail:a"));
     write(&production, &["a", "b", "c"]);
     run(&production, "retain = '1d'", "mail:mail:a slow:slow:c");
     production.good(&["pause", "shop.slow"]);

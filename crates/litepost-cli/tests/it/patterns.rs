@@ -3,8 +3,6 @@
 use litepost_testkit::cli::Project;
 use serde_json::{Value, json};
 
-use crate::support::column;
-
 const ADOPT: [&str; 3] = ["adopt", "--database", "tenants/*.db"];
 
 /// Tenants that a relay has delivered from. Each has a pending event, whose id is its name.
@@ -12,7 +10,7 @@ fn tenants(names: &[&str]) -> Project {
     let project = Project::new();
     std::fs::create_dir(project.path("tenants")).unwrap();
     let sink = "[app.shop.sink.audit]\ntype = 'file'\nconnection.path = 'events.jsonl'";
-    project.write("litepost.toml", format!("[app.shop]\ndatabase = 'tenants/*.db'\n{sink}"));
+    project.configure(&format!("[app.shop]\ndatabase = 'tenants/*.db'\n{sink}"));
     for name in names {
         project.good(&["migrate", "--database", &file(name)]);
     }
@@ -35,9 +33,8 @@ fn copy(project: &Project, from: &str, to: &str) {
 
 fn delivered(project: &Project) -> Vec<String> {
     project.litepost(&["run", "--until-idle"]);
-    let lines = std::fs::read_to_string(project.path("events.jsonl")).unwrap();
-    let id = |line| serde_json::from_str::<Value>(line).unwrap()["id"].as_str().unwrap().to_owned();
-    let mut ids: Vec<String> = lines.lines().map(id).collect();
+    let id = |event: &Value| event["id"].as_str().unwrap().to_owned();
+    let mut ids: Vec<String> = project.json_lines("events.jsonl").iter().map(id).collect();
     ids.sort();
     ids
 }
@@ -48,9 +45,9 @@ fn adopt_takes_each_copy_and_leaves_the_other_matches() {
     copy(&project, "a", "a");
     copy(&project, "b", "b");
     project.write(&file("empty"), "");
-    rusqlite::Connection::open(project.path(&file("new"))).unwrap().execute_batch("CREATE TABLE t (n)").unwrap();
+    project.execute(&file("new"), "CREATE TABLE t (n)");
     let epoch =
-        |name| column(&project.path(&file(name)), "SELECT value + 0 FROM litepost_meta WHERE name = 'epoch'")[0];
+        |name| project.column::<i64>(&file(name), "SELECT value + 0 FROM litepost_meta WHERE name = 'epoch'")[0];
 
     for several in [&["adopt"][..], &["adopt", "--database", "tenants"]] {
         assert!(project.bad(1, several).contains("`litepost adopt --database 'tenants/*.db'`"));
@@ -75,7 +72,7 @@ fn adopt_skips_a_copy_whose_origin_another_match_has_and_continues_after_an_erro
     project.write(&file("damaged"), [b'x'; 4_096]);
 
     let answer = project.litepost(&[&ADOPT[..], &["--json"]].concat());
-    let report: Value = serde_json::from_str(&answer.stdout).unwrap();
+    let report = answer.json();
     assert_eq!(answer.code, 1);
     assert_eq!(report["skipped"], json!(["damaged", "beside-kept", "beside-moved", "moved"].map(file)));
     assert_eq!((&report["adopted"][0]["database"], &report["adopted"][1]), (&json!(file("z")), &Value::Null));

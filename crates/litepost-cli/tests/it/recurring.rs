@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use jiff::Timestamp;
-use litepost_testkit::cli::{Answer, Project};
+use litepost_testkit::cli::{Answer, Project, Relay};
 use serde_json::{Value, json};
 
 const SINK: &str = "[app.shop.sink.log]\ntype = 'file'\nconnection.path = 'events.jsonl'";
@@ -12,13 +12,13 @@ fn configure(project: &Project, app: &str, cron: &str) {
     let report =
         "time_zone = 'Europe/Berlin'\ntopic = 'tasks'\ntype = 'Report'\npayload = { args = [7], day = 2038-01-02 }";
     let recurring = format!("[app.shop.recurring.report]\ncron = '{cron}'\n{report}");
-    project.write("litepost.toml", format!("[app.shop]\ndatabase = 'shop.db'\n{app}\n{SINK}\n{recurring}"));
+    project.configure(&format!("[app.shop]\ndatabase = 'shop.db'\n{app}\n{SINK}\n{recurring}"));
 }
 
-fn shop(app: &str, cron: &str) -> Project {
+fn project_with_schedule(app: &str, cron: &str) -> Project {
     let project = Project::new();
     configure(&project, app, cron);
-    rusqlite::Connection::open(project.path("shop.db")).unwrap().execute_batch("PRAGMA journal_mode = WAL").unwrap();
+    project.execute("shop.db", "PRAGMA journal_mode = WAL");
     project.good(&["migrate"]);
     project
 }
@@ -45,9 +45,7 @@ fn drain(project: &Project, time: &str) -> Answer {
 }
 
 fn events(project: &Project) -> Vec<Value> {
-    let text = std::fs::read_to_string(project.path("events.jsonl")).unwrap_or_default();
-    let events = text.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
-    events.filter(|event| event["type"] == "Report").collect()
+    project.json_lines("events.jsonl").into_iter().filter(|event| event["type"] == "Report").collect()
 }
 
 fn occurrences(project: &Project) -> Vec<String> {
@@ -56,7 +54,7 @@ fn occurrences(project: &Project) -> Vec<String> {
 
 #[test]
 fn each_run_enqueues_the_latest_occurrence_once_and_an_edit_enqueues_none() {
-    let (project, mut expected) = (shop("", "30 2 * * *"), Vec::new());
+    let (project, mut expected) = (project_with_schedule("", "30 2 * * *"), Vec::new());
     for (cron, time, occurrence) in [
         ("30 2 * * *", "03-26T12:00", None),
         ("30 2 * * *", "03-27T01:40", Some("03-27T01:30")),
@@ -89,13 +87,13 @@ fn each_run_enqueues_the_latest_occurrence_once_and_an_edit_enqueues_none() {
 
 #[test]
 fn a_copy_enqueues_nothing_until_it_is_adopted_and_then_repeats_the_id() {
-    let (project, copy) = (shop("", "0 9 * * *"), Project::new());
+    let (project, copy) = (project_with_schedule("", "0 9 * * *"), Project::new());
     drain(&project, "01-01T00:00");
     project.good(&["backup", "--database", "shop.db", copy.path("shop.db").to_str().unwrap()]);
     configure(&copy, "", "0 9 * * *");
     drain(&project, "01-01T12:00");
     assert_ne!(drain(&copy, "01-01T12:00").code, 0);
-    assert!(crate::support::column(&copy.path("shop.db"), "SELECT seq FROM litepost_outbox").is_empty());
+    assert!(copy.column::<i64>("shop.db", "SELECT seq FROM litepost_outbox").is_empty());
     copy.good(&["adopt"]);
     drain(&copy, "01-01T13:00");
     assert_eq!(events(&copy)[0]["id"], events(&project)[0]["id"]);
@@ -103,7 +101,7 @@ fn a_copy_enqueues_nothing_until_it_is_adopted_and_then_repeats_the_id() {
 
 #[test]
 fn a_full_outbox_delays_the_occurrence_and_fails_the_run() {
-    let project = shop("max_pending = 1", "0 9 * * *");
+    let project = project_with_schedule("max_pending = 1", "0 9 * * *");
     drain(&project, "01-01T00:00");
     project.good(&["pause", "shop.log"]);
     project.good(&["enqueue", "--database", "shop.db", "--topic", "other", "--payload", "{}"]);
@@ -115,7 +113,7 @@ fn a_full_outbox_delays_the_occurrence_and_fails_the_run() {
 
 #[test]
 fn the_drain_of_a_supervisor_enqueues_nothing() {
-    let project = shop("", "0 9 * * *");
+    let project = project_with_schedule("", "0 9 * * *");
     drain(&project, "01-01T00:00");
     let answer = at(&project, "01-01T12:00", &["run", "--supervised", "--until-idle", "--timeout", "60s"]);
     assert_eq!((answer.code, events(&project)), (0, vec![]), "{answer:?}");
@@ -136,23 +134,18 @@ fn mistakes_are_refused() {
         ("database = 'a.db'", &format!("{good}\ntime_zone = 'Berlin'"), "is not a time zone"),
         ("database = 'a.db'", &format!("{good}\npayload = {{ n = nan }}"), "that JSON can hold"),
     ] {
-        project.write("litepost.toml", format!("[app.shop]\n{outbox}\n{SINK}\n[app.shop.recurring.r]\n{keys}"));
+        project.configure(&format!("[app.shop]\n{outbox}\n{SINK}\n[app.shop.recurring.r]\n{keys}"));
         let said = project.bad(1, &["check"]);
         assert!(said.contains(error), "{said}");
     }
-    project.write(
-        "litepost.toml",
-        format!("[app.shop]\ndatabase = 'a.db'\n{SINK}\ntopics = ['u']\n[app.shop.recurring.r]\n{good}"),
-    );
+    project
+        .configure(&format!("[app.shop]\ndatabase = 'a.db'\n{SINK}\ntopics = ['u']\n[app.shop.recurring.r]\n{good}"));
     assert!(project.litepost(&["check"]).says("no destination takes the topic of app.shop.recurring.r"));
 }
 
 /// Appends lines to the configuration, which ends with the recurring event's table.
 fn append(project: &Project, lines: &str) {
-    project.write(
-        "litepost.toml",
-        format!("{}\n{lines}", std::fs::read_to_string(project.path("litepost.toml")).unwrap()),
-    );
+    project.configure(&format!("{}\n{lines}", project.read("litepost.toml")));
 }
 
 #[test]
@@ -163,7 +156,7 @@ fn wait_for_makes_up_for_an_outage_of_its_destination_with_one_occurrence() {
         (&["shop.log", "--key", "report"], &["01-01T08:00", "01-04T09:00"]),
         (&["shop.other"], &["01-01T08:00", "01-03T09:00", "01-04T09:00"]),
     ] {
-        let project = shop("", "0 9 * * *");
+        let project = project_with_schedule("", "0 9 * * *");
         append(&project, WAIT);
         drain(&project, "01-01T00:00");
         project.good(&[&["pause"], pause].concat());
@@ -189,7 +182,7 @@ fn wait_for_makes_up_for_an_outage_of_its_destination_with_one_occurrence() {
 #[test]
 fn wait_for_names_a_destination_that_takes_the_topic() {
     for (name, error) in [("nobody", "no such destination"), ("other", "does not take the topic")] {
-        let project = shop("", "@daily");
+        let project = project_with_schedule("", "@daily");
         append(&project, &format!("wait_for = '{name}'\n[app.shop.sink.other]\ntype = 'stdout'\ntopics = ['other']"));
         let said = project.bad(1, &["check"]);
         assert!(said.contains(error) && said.contains("write \"log\""), "{said}");
@@ -198,7 +191,7 @@ fn wait_for_names_a_destination_that_takes_the_topic() {
 
 #[test]
 fn a_disabled_schedule_writes_nothing_and_catches_up_once() {
-    let project = shop("", "0 9 * * *");
+    let project = project_with_schedule("", "0 9 * * *");
     drain(&project, "01-01T00:00");
     configure(&project, "", "0 10 * * *");
     append(&project, "enabled = '${RUN_SCHEDULES:-true}'");
@@ -212,7 +205,7 @@ fn a_disabled_schedule_writes_nothing_and_catches_up_once() {
 
 #[test]
 fn an_independent_copy_skips_the_originals_due_occurrence() {
-    let (project, copy) = (shop("", "0 9 * * *"), Project::new());
+    let (project, copy) = (project_with_schedule("", "0 9 * * *"), Project::new());
     drain(&project, "01-01T00:00");
     project.good(&["backup", "--database", "shop.db", copy.path("shop.db").to_str().unwrap()]);
     configure(&copy, "on_copy = 'new'", "0 9 * * *");
@@ -223,7 +216,7 @@ fn an_independent_copy_skips_the_originals_due_occurrence() {
 
 #[test]
 fn a_pasted_expression_gets_advice() {
-    let project = shop("", "@daily");
+    let project = project_with_schedule("", "@daily");
     for (cron, code, advice) in [
         ("0 6 */2 * MON", 0, Some("+MON")),
         ("0 0 6 1-7 * */7", 0, Some("1-31/2")),
@@ -245,56 +238,51 @@ fn a_pasted_expression_gets_advice() {
 }
 
 mod system {
-    use litepost_testkit::until;
 
     use super::*;
-    use crate::daemon::Daemon;
-    use crate::support::column;
 
     #[test]
     fn a_waiting_schedule_is_logged_once_and_its_gauge_is_in_the_past() {
-        let project = shop("", "0 9 * * *");
+        let project = project_with_schedule("", "0 9 * * *");
         append(&project, "wait_for = 'log'");
         drain(&project, "01-01T00:00");
         project.good(&["pause", "shop.log"]);
         drain(&project, "01-01T12:00");
         set_clock(&project, "01-03T12:00");
-        let relay = Daemon::spawn(&project, command(&project, &["run", "--admin", "127.0.0.1:0"]), None);
-        let logged = |text| crate::daemon::log_of(&project).matches(text).count();
-        let gauge = || {
+        let mut relay = Relay::spawn(command(&project, &["run", "--admin", "127.0.0.1:0"])).listening();
+        let logged = |relay: &Relay, text| relay.log().matches(text).count();
+        let gauge = |relay: &mut Relay| {
             let name = "litepost_recurring_next_timestamp_seconds{recurring=\"shop.report\"} ";
             let seconds =
-                relay.get("/metrics").lines().find_map(|line| Some(line.strip_prefix(name)?.parse().unwrap()));
+                relay.get("/metrics").1.lines().find_map(|line| Some(line.strip_prefix(name)?.parse().unwrap()));
             seconds.map(|seconds| Timestamp::from_second(seconds).unwrap().to_string())
         };
-        until("the schedule waits", || logged("waits for its last occurrence") > 0);
-        assert_eq!(gauge().unwrap(), "2038-01-03T08:00:00Z");
+        relay.until("the schedule waits", |relay| logged(relay, "waits for its last occurrence") > 0);
+        assert_eq!(gauge(&mut relay).unwrap(), "2038-01-03T08:00:00Z");
         project.good(&["resume", "shop.log"]);
-        until("it continues", || {
-            occurrences(&project) == ["01-01T08:00", "01-03T08:00"] && logged("enqueued a recurring") == 1
+        relay.until("it continues", |relay| {
+            occurrences(&project) == ["01-01T08:00", "01-03T08:00"] && logged(relay, "enqueued a recurring") == 1
         });
-        assert_eq!((gauge().unwrap().as_str(), logged("waits for its last occurrence")), ("2038-01-04T08:00:00Z", 1));
-        project.write("litepost.toml", format!("[app.shop]\ndatabase = 'shop.db'\n{SINK}"));
+        assert_eq!(gauge(&mut relay).unwrap(), "2038-01-04T08:00:00Z");
+        assert_eq!(logged(&relay, "waits for its last occurrence"), 1);
+        project.configure(&format!("[app.shop]\ndatabase = 'shop.db'\n{SINK}"));
         project.good(&["reload"]);
-        assert_eq!(gauge(), None);
+        assert_eq!(gauge(&mut relay), None);
     }
 
     #[test]
     fn run_now_is_refused_by_a_full_outbox_and_by_a_copy() {
-        let (project, copy) = (shop("max_pending = 1", "0 0 29 2 *"), Project::new());
+        let (project, copy) = (project_with_schedule("max_pending = 1", "0 0 29 2 *"), Project::new());
         project.good(&["run", "--until-idle"]);
         project.good(&["backup", "--database", "shop.db", copy.path("shop.db").to_str().unwrap()]);
         configure(&copy, "", "0 0 29 2 *");
         project.good(&["pause", "shop.log"]);
         project.good(&["enqueue", "--topic", "other", "--payload", "{}"]);
         for (project, error) in [(&project, "the outbox is full"), (&copy, "the outbox is a copy")] {
-            let relay = Daemon::start(project, &["--admin", "127.0.0.1:0"], &[], None);
+            let mut relay = project.relay();
             for body in [r#"{"name": "report"}"#, r#"{"name": "shop.report", "dry_run": true}"#] {
-                let url = format!("http://{}/api/recurring/run", relay.address);
-                let answer = Answer::of(
-                    Command::new("curl").args(["-s", "--noproxy", "*", "--json", body, &url]).output().unwrap(),
-                );
-                assert!(answer.says(error), "{answer:?}");
+                let (_, response) = relay.request("POST", "/api/recurring/run", body);
+                assert!(response.contains(error), "{response}");
             }
             assert!(!project.good(&["audit"]).contains("run recurring"));
         }
@@ -302,18 +290,18 @@ mod system {
 
     #[test]
     fn a_reload_adds_a_name_and_its_occurrence_ends_sleep() {
-        let project = shop("sleep = '1h'", "0 9 * * *");
-        project.write("litepost.toml", format!("[app.shop]\ndatabase = 'shop.db'\nsleep = '1h'\n{SINK}"));
+        let project = project_with_schedule("sleep = '1h'", "0 9 * * *");
+        project.configure(&format!("[app.shop]\ndatabase = 'shop.db'\nsleep = '1h'\n{SINK}"));
         set_clock(&project, "01-01T00:00");
-        let _relay = Daemon::spawn(&project, command(&project, &["run", "--admin", "127.0.0.1:0"]), None);
-        let count = |sql| column(&project.path("shop.db"), sql)[0];
+        let mut relay = Relay::spawn(command(&project, &["run", "--admin", "127.0.0.1:0"])).listening();
+        let count = |sql| project.column::<i64>("shop.db", sql)[0];
         configure(&project, "sleep = '1h'", "0 9 * * *");
         assert!(!project.good(&["reload"]).contains("restarted"));
-        until("the name is stored", || {
+        relay.until("the name is stored", |_| {
             count("SELECT count(*) FROM litepost_meta WHERE name = 'recurring:report'") == 1
         });
-        until("the relay sleeps", || count("SELECT count(*) FROM litepost_cursor WHERE owner IS NULL") == 1);
+        relay.until("the relay sleeps", |_| count("SELECT count(*) FROM litepost_cursor WHERE owner IS NULL") == 1);
         set_clock(&project, "01-01T08:00");
-        until("the occurrence is delivered", || occurrences(&project) == ["01-01T08:00"]);
+        relay.until("the occurrence is delivered", |_| occurrences(&project) == ["01-01T08:00"]);
     }
 }

@@ -1,9 +1,6 @@
 //! `litepost rename`, from the relay's hint to the audit trail.
 
 use litepost_testkit::cli::Project;
-use rusqlite::Connection;
-
-use crate::support::column;
 
 const CONFIG: &str = "my shop.toml";
 
@@ -25,15 +22,15 @@ fn with_config<'a>(arguments: &[&'a str]) -> Vec<&'a str> {
 fn reload_finds_the_relay_that_lost_its_lanes_to_a_rename() {
     let project = crate::recovery::shop("");
     crate::recovery::write(&project, &[("k", 1)]);
-    let _relay = crate::daemon::Daemon::start(&project, &["--admin", "127.0.0.1:0"], &[], None);
-    let delivered = || column(&project.path("shop.db"), "SELECT coalesce(sum(delivered), 0) FROM litepost_cursor")[0];
-    litepost_testkit::until("the first is delivered", || delivered() == 1);
-    let text = std::fs::read_to_string(project.path("litepost.toml")).unwrap();
-    project.write("litepost.toml", text.replace("db.copy]", "db.renamed]"));
+    let mut relay = project.relay();
+    let delivered = || project.column::<i64>("shop.db", "SELECT coalesce(sum(delivered), 0) FROM litepost_cursor")[0];
+    relay.until("the first is delivered", |_| delivered() == 1);
+    let text = project.read("litepost.toml");
+    project.configure(&text.replace("db.copy]", "db.renamed]"));
     project.good(&["rename", "shop.copy", "shop.renamed"]);
     assert!(project.good(&["reload"]).contains("started: shop.renamed"));
     crate::recovery::write(&project, &[("k", 2)]);
-    litepost_testkit::until("the second is delivered", || delivered() == 2);
+    relay.until("the second is delivered", |_| delivered() == 2);
     assert_eq!(crate::recovery::applied(&project), "1 2");
 }
 
@@ -45,12 +42,12 @@ mod system {
         let project = Project::new();
         let good = |arguments: &[&str]| project.good(&with_config(arguments));
         let bad = |arguments: &[&str]| project.bad(1, &with_config(arguments));
-        let target = Connection::open(project.path("wh.db")).unwrap();
+        let target = project.database("wh.db");
         target.execute_batch("CREATE TABLE t (n CHECK (n < 50)); INSERT INTO t VALUES (0)").unwrap();
-        let balance = || column(&project.path("wh.db"), "SELECT n FROM t")[0];
+        let balance = || project.column::<i64>("wh.db", "SELECT n FROM t")[0];
         configure(&project, "shop", "wh");
         project.good(&["migrate", "--database", "shop.db"]);
-        let outbox = Connection::open(project.path("shop.db")).unwrap();
+        let outbox = project.database("shop.db");
         for amount in [1, 100, 1_000] {
             let sql = "INSERT INTO litepost_outbox (topic, type, payload) VALUES ('t', 'sql', ?1)";
             outbox.execute(sql, [format!(r#"{{"sql": "UPDATE t SET n = n + {amount}"}}"#)]).unwrap();
@@ -86,7 +83,7 @@ mod system {
         good(&["verify", "--remote"]);
         assert!(!good(&["status"]).contains("shop.w"));
         assert_eq!(
-            column(&project.path("shop.db"), "SELECT count(*) FROM litepost_audit WHERE action = 'rename'"),
+            project.column::<i64>("shop.db", "SELECT count(*) FROM litepost_audit WHERE action = 'rename'"),
             [2]
         );
     }

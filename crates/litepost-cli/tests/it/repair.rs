@@ -1,17 +1,12 @@
 //! `litepost migrate` repairs what schema tools do to litepost's tables, and `litepost schema` prints their migrations.
 
 use litepost_testkit::cli::Project;
-use rusqlite::Connection;
 use serde_json::Value;
 
-use crate::support::column;
+use crate::aside::outbox;
 
 const CONFIG: &str = "[app.shop]\ndatabase = 'shop.db'\nmax_pending = 1000\n\
     [app.shop.db.copy]\ntype = 'sqlite'\ntables = ['t']\nmax_attempts = 1\nconnection = { path = 'copy.db' }\n";
-
-fn outbox(project: &Project) -> Connection {
-    Connection::open(project.path("shop.db")).unwrap()
-}
 
 /// An event that inserts `n` at the destination, which rejects 0.
 fn enqueue(project: &Project, topic: &str, n: i64, deliver_after: Option<i64>) {
@@ -27,9 +22,8 @@ fn deliver(project: &Project) {
 
 /// Delivered events 1 to 3, a dead letter, a scheduled event 50, an unrouted event 60, and the pending event 4.
 fn used(format_1: bool, config: &str) -> Project {
-    let project = Project::new();
-    project.write("litepost.toml", config);
-    Connection::open(project.path("copy.db")).unwrap().execute_batch("CREATE TABLE t (n CHECK (n > 0))").unwrap();
+    let project = Project::with_config(config);
+    project.execute("copy.db", "CREATE TABLE t (n CHECK (n > 0))");
     if format_1 {
         outbox(&project).execute_batch(&format!("PRAGMA journal_mode = WAL; {}", litepost_testkit::FORMAT_1)).unwrap();
     } else {
@@ -49,11 +43,11 @@ fn used(format_1: bool, config: &str) -> Project {
 }
 
 fn repair(project: &Project) -> Value {
-    serde_json::from_str::<Value>(&project.good(&["migrate", "--json"])).unwrap()["databases"][0]["repair"].clone()
+    project.json(&["migrate"])["databases"][0]["repair"].clone()
 }
 
 fn applied(project: &Project) -> Vec<i64> {
-    column(&project.path("copy.db"), "SELECT n FROM t ORDER BY n")
+    project.column("copy.db", "SELECT n FROM t ORDER BY n")
 }
 
 /// Drops or empties each object with a probability of one in `odds`. Returns the objects' names.
@@ -122,7 +116,7 @@ fn repair_random_damage(seeds: std::ops::Range<u64>) {
         if !lost("litepost_outbox") && !lost("litepost_aside") {
             let stored = "SELECT DISTINCT CAST(key AS INTEGER) AS n FROM (SELECT key FROM litepost_outbox \
                           UNION SELECT key FROM litepost_aside UNION SELECT key FROM litepost_dead) WHERE n = 50";
-            assert_eq!(column(&project.path("shop.db"), stored), [50], "{context}");
+            assert_eq!(project.column::<i64>("shop.db", stored), [50], "{context}");
         }
     }
 }
@@ -164,9 +158,9 @@ fn set_aside_events_survive_a_lost_log() {
     outbox(&project).execute_batch("DROP TABLE litepost_outbox").unwrap();
     repair(&project);
     deliver(&project);
-    let path = project.path("shop.db");
-    assert_eq!(column(&path, "SELECT waiting FROM litepost_blocked WHERE state = 'scheduled'"), [1]);
-    assert_eq!(column(&path, "SELECT count(*) FROM litepost_unrouted"), [1]);
+    let numbers = |sql| project.column::<i64>("shop.db", sql);
+    assert_eq!(numbers("SELECT waiting FROM litepost_blocked WHERE state = 'scheduled'"), [1]);
+    assert_eq!(numbers("SELECT count(*) FROM litepost_unrouted"), [1]);
 }
 
 #[test]
@@ -204,9 +198,8 @@ fn the_sql_formats_run_inside_a_transaction() {
 #[test]
 fn a_new_origin_applies_no_statement_twice() {
     for lost_progress in ["DELETE FROM litepost_cursor", "UPDATE litepost_cursor SET acked = 0, delivered = 0"] {
-        let project = Project::new();
-        project.write("litepost.toml", CONFIG.replace("max_pending = 1000", "retain = '1h'"));
-        Connection::open(project.path("copy.db")).unwrap().execute_batch("CREATE TABLE t (n)").unwrap();
+        let project = Project::with_config(&CONFIG.replace("max_pending = 1000", "retain = '1h'"));
+        project.execute("copy.db", "CREATE TABLE t (n)");
         project.good(&["migrate"]);
         (1..=3).for_each(|n| enqueue(&project, "t", n, None));
         deliver(&project);
@@ -216,16 +209,15 @@ fn a_new_origin_applies_no_statement_twice() {
         deliver(&project);
         assert_eq!(applied(&project), [1, 2, 3, 4], "{lost_progress}");
         let doubtful = "SELECT seq FROM litepost_dead WHERE error_code = 'may_be_applied' ORDER BY seq";
-        assert_eq!(column(&project.path("shop.db"), doubtful), [1, 2], "the ledger has the hash of 3");
+        assert_eq!(project.column::<i64>("shop.db", doubtful), [1, 2], "the ledger has the hash of 3");
     }
 }
 
 #[test]
 fn an_event_that_a_repair_makes_a_dead_letter_is_delivered_only_by_its_replay() {
-    let project = Project::new();
-    project.write("litepost.toml", CONFIG.replace("max_attempts = 1", "retry = { first = '1h', cap = '1h' }"));
+    let project = Project::with_config(&CONFIG.replace("max_attempts = 1", "retry = { first = '1h', cap = '1h' }"));
     project.good(&["migrate"]);
-    let target = Connection::open(project.path("copy.db")).unwrap();
+    let target = project.database("copy.db");
     target.execute_batch("CREATE TABLE t (n CHECK (n > 0))").unwrap();
     let zero = [
         "enqueue",
@@ -253,8 +245,8 @@ fn an_event_that_a_repair_makes_a_dead_letter_is_delivered_only_by_its_replay() 
 
 #[test]
 fn a_new_origin_applies_no_held_statement_twice() {
-    use crate::recovery::{HOLD, applied, run, shop, write};
-    let project = shop(HOLD);
+    use crate::recovery::{self, HOLD, applied, run, write};
+    let project = recovery::shop(HOLD);
     write(&project, &[("k", 1), ("k", 2), ("k", 3)]);
     run(&project);
     outbox(&project).execute_batch("DELETE FROM litepost_meta; DELETE FROM litepost_cursor").unwrap();
@@ -264,7 +256,7 @@ fn a_new_origin_applies_no_held_statement_twice() {
         project.litepost(&["resume", "shop.copy", "--key", "k"]);
     }
     assert_eq!(applied(&project), "1 2 3");
-    assert_eq!(column(&project.path("shop.db"), "SELECT seq FROM litepost_dead ORDER BY seq"), [1, 2]);
+    assert_eq!(project.column::<i64>("shop.db", "SELECT seq FROM litepost_dead ORDER BY seq"), [1, 2]);
 }
 
 mod system {
@@ -278,9 +270,9 @@ mod system {
     #[test]
     #[cfg(feature = "failpoints")]
     fn a_lost_lane_assignment_applies_no_statement_twice() {
-        use crate::recovery::{applied, configure, run, shop, write};
+        use crate::recovery::{self, applied, configure, run, write};
         for changes in [&["lanes = 2"][..], &["ordering = 'strict'"], &["lanes = 2", "lanes = 3"]] {
-            let project = shop("");
+            let project = recovery::shop("");
             write(&project, &[("a", 1)]);
             run(&project);
             write(&project, &[("a", 2), ("b", 3), ("c", 4)]);
@@ -296,7 +288,7 @@ mod system {
             run(&project);
             assert_eq!(applied(&project), "1 2 3 4", "{changes:?}");
             let doubtful = "SELECT seq FROM litepost_dead WHERE error_code = 'may_be_applied' ORDER BY seq";
-            assert_eq!(column(&project.path("shop.db"), doubtful), [2, 3], "the ledger has the hash of 4");
+            assert_eq!(project.column::<i64>("shop.db", doubtful), [2, 3], "the ledger has the hash of 4");
             assert!(report.contains("become dead letters"), "{report}");
             project.good(&["dead", "discard", "--destination", "shop.copy"]);
             run(&project);

@@ -1,37 +1,30 @@
 //! `litepost retry`, with and without a running relay.
 
 use litepost_testkit::cli::Project;
-use litepost_testkit::until;
 use serde_json::{Value, json};
 
-use crate::daemon::Daemon;
-use crate::recovery::{applied, run, shop, target, write};
-use crate::support::column;
+use crate::recovery::{self, applied, run, target, write};
 
 const SLOW: &str = "retry = { first = '300d', cap = '300d' }";
 
 fn number(project: &Project, sql: &str) -> i64 {
-    column(&project.path("shop.db"), sql)[0]
+    project.column::<i64>("shop.db", sql)[0]
 }
 
 fn retry(project: &Project, more: &[&str]) -> Value {
-    serde_json::from_str(&project.good(&[&["retry", "shop.copy", "--json"], more].concat())).unwrap()
-}
-
-fn execute(project: &Project, sql: &str) {
-    rusqlite::Connection::open(project.path("shop.db")).unwrap().execute_batch(sql).unwrap();
+    project.json(&[&["retry", "shop.copy"], more].concat())
 }
 
 #[test]
 fn without_a_relay_only_keys_in_backoff_become_due() {
-    let project = shop("retry = { first = '300d', cap = '300d', max_attempts = 2 }\non_dead = 'hold'");
+    let project = recovery::shop("retry = { first = '300d', cap = '300d', max_attempts = 2 }\non_dead = 'hold'");
     target(&project, "INSERT INTO bad VALUES (1), (3)");
     write(&project, &[("dead", 1), ("dead", 2)]);
     run(&project);
     retry(&project, &[]);
     write(&project, &[("blocked", 3), ("blocked", 4), ("paused", 5)]);
-    execute(
-        &project,
+    project.execute(
+        "shop.db",
         r#"INSERT INTO litepost_outbox (topic, type, payload, deliver_after)
            VALUES ('applied', 'sql', '{"sql":"INSERT INTO applied (n) VALUES (6)","args":[]}', 99999999999999)"#,
     );
@@ -58,39 +51,39 @@ fn without_a_relay_only_keys_in_backoff_become_due() {
 
 #[test]
 fn a_running_relay_retries_at_once() {
-    let project = shop(SLOW);
+    let project = recovery::shop(SLOW);
     target(&project, "ALTER TABLE applied RENAME TO away");
     write(&project, &[("a", 1), ("b", 2)]);
-    let _relay = Daemon::start(&project, &["--admin", "127.0.0.1:0"], &[], None);
-    until("both keys are blocked", || number(&project, "SELECT count(*) FROM litepost_blocked") == 2);
+    let mut relay = project.relay();
+    relay.until("both keys are blocked", |_| number(&project, "SELECT count(*) FROM litepost_blocked") == 2);
     target(&project, "ALTER TABLE away RENAME TO applied");
     assert_eq!(project.good(&["retry", "shop.copy"]), "retrying shop.copy; blocked keys that are due now: 2\n");
-    until("both are delivered", || number(&project, "SELECT sum(delivered) FROM litepost_cursor") == 2);
+    relay.until("both are delivered", |_| number(&project, "SELECT sum(delivered) FROM litepost_cursor") == 2);
 }
 
 #[test]
 fn one_held_key_that_goes_through_releases_those_of_every_lane() {
-    let project = shop(&format!("{SLOW}\nlanes = 2"));
+    let project = recovery::shop(&format!("{SLOW}\nlanes = 2"));
     target(&project, "ALTER TABLE applied RENAME TO away");
     write(&project, &[("a", 1), ("b", 2), ("c", 3), ("d", 4)]);
     run(&project);
     assert_eq!(number(&project, "SELECT count(DISTINCT lane) FROM litepost_blocked"), 2);
     target(&project, "ALTER TABLE away RENAME TO applied");
-    execute(&project, "UPDATE litepost_blocked SET next_attempt = 0 WHERE line = 'b'");
-    let _relay = Daemon::start(&project, &["--admin", "127.0.0.1:0"], &[], None);
-    until("all are delivered", || number(&project, "SELECT sum(delivered) FROM litepost_cursor") == 4);
+    project.execute("shop.db", "UPDATE litepost_blocked SET next_attempt = 0 WHERE line = 'b'");
+    let mut relay = project.relay();
+    relay.until("all are delivered", |_| number(&project, "SELECT sum(delivered) FROM litepost_cursor") == 4);
 }
 
 #[test]
 fn one_key_is_selected_by_name_or_by_its_first_event() {
-    let project = shop(SLOW);
+    let project = recovery::shop(SLOW);
     litepost::lanes::LaneStore::open(project.path("shop.db"))
         .unwrap()
         .register("shop.copy", 1, litepost::lanes::StartPosition::Earliest)
         .unwrap();
     write(&project, &[("a", 1), ("b", 2), ("c", 3)]);
-    execute(
-        &project,
+    project.execute(
+        "shop.db",
         "INSERT INTO litepost_blocked (destination, lane, line_kind, line, first_seq, waiting, state, attempts, blocked_at, next_attempt)
          SELECT 'shop.copy', 0, 'key', key, seq, 1, 'backoff', 1, 1, 99999999999999 FROM litepost_outbox",
     );
@@ -99,7 +92,7 @@ fn one_key_is_selected_by_name_or_by_its_first_event() {
     let due = "SELECT first_seq FROM litepost_blocked WHERE next_attempt < 99999999999999 ORDER BY 1";
     for (selection, expected) in [(["--key", "a"], vec![1_i64]), (["--seq", "3"], vec![1, 3])] {
         assert_eq!(retry(&project, &selection)["retried"]["keys"], 1);
-        let found: Vec<i64> = column(&project.path("shop.db"), due);
+        let found: Vec<i64> = project.column::<i64>("shop.db", due);
         assert_eq!(found, expected);
     }
 }

@@ -11,14 +11,14 @@ fn config(database: &str, settings: &str) -> String {
 #[test]
 fn check_notes_that_keyless_events_of_a_keyed_sink_stay_in_one_lane() {
     let project = Project::new();
-    rusqlite::Connection::open(project.path("shop.db")).unwrap().execute_batch("PRAGMA journal_mode = WAL").unwrap();
+    project.execute("shop.db", "PRAGMA journal_mode = WAL");
     project.good(&["migrate", "--database", "shop.db"]);
     for (settings, is_noted) in [
         ("ordering = 'keyed'\nlanes = 3", true),
         ("ordering = 'keyed'\npriority = ['alarms']", false),
         ("ordering = 'none'\nlanes = 3", false),
     ] {
-        project.write("litepost.toml", config("shop.db", settings));
+        project.configure(&config("shop.db", settings));
         for arguments in [&["check", "--strict"][..], &["check", "--strict", "--json"]] {
             let said = project.good(arguments);
             assert_eq!(said.contains("without a key stay in one lane per topic"), is_noted, "{said}");
@@ -31,7 +31,6 @@ mod system {
     use rusqlite::Connection;
 
     use super::*;
-    use crate::daemon::{Daemon, log_of, terminate};
 
     /// Fails for the payload 0 until the file `repaired` exists, and reports an outage while `down` exists.
     const JOBS: &str = "import os\nfrom litepost.handler import Unavailable\n\
@@ -53,7 +52,7 @@ mod system {
         }
 
         fn connect(&self) -> Connection {
-            Connection::open(self.0.path("shop.db")).unwrap()
+            self.0.database("shop.db")
         }
 
         fn send(&self, key: Option<&str>, number: u32) {
@@ -66,7 +65,7 @@ mod system {
         }
 
         fn ran(&self) -> Vec<u32> {
-            let text = std::fs::read_to_string(self.0.path("ran")).unwrap_or_default();
+            let text = self.0.read("ran");
             let mut ran: Vec<u32> = text.lines().map(|line| line.parse().unwrap()).collect();
             ran.sort_unstable();
             ran
@@ -81,18 +80,9 @@ mod system {
                 "connection.env = {{ SHARED = '{shared}', PYTHONPATH = '{client}', PYTHONDONTWRITEBYTECODE = '1' }}"
             );
             let retry = "retry = { first = '200ms', cap = '200ms', max_attempts = 10000 }";
-            server.write("litepost.toml", config(&format!("{shared}/shop.db"), &format!("{env}\n{retry}\n{settings}")));
+            server.configure(&config(&format!("{shared}/shop.db"), &format!("{env}\n{retry}\n{settings}")));
             server
         }
-    }
-
-    fn start(server: &Project) -> Daemon {
-        Daemon::start(server, &["--admin", "127.0.0.1:0"], &[], None)
-    }
-
-    fn stop(mut relay: Daemon) {
-        terminate(&relay.child);
-        assert!(relay.child.wait().unwrap().success());
     }
 
     #[test]
@@ -111,9 +101,9 @@ mod system {
             let (shop, case) = (Shop::new(), format!("{before} to {after}, key {key:?}"));
             let (old, new) = (shop.install(JOBS, before), shop.install(JOBS, after));
             shop.send(key, 0);
-            let relay = start(&old);
-            until("the job has failed", || shop.number("SELECT count(*) FROM litepost_blocked") == 1);
-            stop(relay);
+            let mut relay = old.relay();
+            relay.until("the job has failed", |_| shop.number("SELECT count(*) FROM litepost_blocked") == 1);
+            assert_eq!(relay.terminate(), Some(0));
             (1..=6).for_each(|number| shop.send(key, number));
 
             let is_refused = !is_allowed && before == none;
@@ -123,9 +113,9 @@ mod system {
             assert_eq!(shop.ran().len(), if is_refused || key.is_some() { 0 } else { 6 }, "{case}");
 
             shop.0.write("repaired", "");
-            let relay = start(if is_refused { &old } else { &new });
-            until("all jobs have run", || shop.ran().len() >= 7);
-            stop(relay);
+            let mut relay = if is_refused { old.relay() } else { new.relay() };
+            relay.until("all jobs have run", |_| shop.ran().len() >= 7);
+            assert_eq!(relay.terminate(), Some(0));
             assert_eq!(shop.ran(), [0, 1, 2, 3, 4, 5, 6], "{case}");
             new.good(&["verify"]);
         }
@@ -139,14 +129,14 @@ mod system {
             let servers = [BROKEN, BROKEN, JOBS, JOBS].map(|code| shop.install(code, settings));
             shop.0.write("down", "");
             shop.send(None, 1);
-            let _holder = start(&servers[0]);
-            until("the first start has failed", || log_of(&servers[0]).contains("a_missing_package"));
-            let (first, _broken) = (token(), start(&servers[1]));
-            until("the trial has failed", || log_of(&servers[1]).contains("this relay requests no lane"));
+            let mut holder = servers[0].relay();
+            holder.until_logged("a_missing_package");
+            let (first, mut broken) = (token(), servers[1].relay());
+            broken.until_logged("this relay requests no lane");
             assert_eq!(token(), first, "{settings}");
 
-            let _healthy = [start(&servers[2]), start(&servers[3])];
-            until("the outage is probed", || std::fs::read(shop.0.path("tried")).is_ok_and(|tries| tries.len() >= 4));
+            let _healthy = [servers[2].relay(), servers[3].relay()];
+            until("the outage is probed", || shop.0.read("tried").len() >= 4);
             std::fs::remove_file(shop.0.path("down")).unwrap();
             until("the job has run", || shop.ran() == [1]);
             assert_eq!(token(), first + 1, "{settings}");
@@ -158,15 +148,15 @@ mod system {
         let shop = Shop::new();
         let [healthy, broken] = [JOBS, BROKEN].map(|code| shop.install(code, "ordering = 'none'\nlanes = 4"));
         let owners = || shop.number("SELECT count(DISTINCT owner) FROM litepost_cursor");
-        let _first = start(&healthy);
-        until("all lanes are held", || shop.number("SELECT count(owner) FROM litepost_cursor") == 4);
-        let _second = start(&broken);
-        until("the trial has failed", || log_of(&broken).contains("this relay requests no lane"));
+        let mut first = healthy.relay();
+        first.until("all lanes are held", |_| shop.number("SELECT count(owner) FROM litepost_cursor") == 4);
+        let mut second = broken.relay();
+        second.until_logged("this relay requests no lane");
         (1..=20).for_each(|number| shop.send(None, number));
-        until("all jobs have run", || shop.ran().len() == 20);
+        first.until("all jobs have run", |_| shop.ran().len() == 20);
         assert_eq!(owners(), 1);
 
         broken.write("jobs.py", JOBS);
-        until("the lanes are shared", || owners() == 2);
+        second.until("the lanes are shared", |_| owners() == 2);
     }
 }

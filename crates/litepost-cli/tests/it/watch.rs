@@ -1,9 +1,6 @@
 //! `litepost run --watch`: an edit takes effect without a command.
 
-use litepost_testkit::cli::Project;
-use litepost_testkit::until;
-
-use crate::daemon::{Daemon, log_of};
+use litepost_testkit::cli::{Project, Relay};
 
 const CONFIG: &str = "[app.shop]\ndatabase = 'shop.db'\n[app.shop.sink.mail]\ntype = 'handler'\n\
     connection = { python = 'mail:send', cwd = 'app' }\n";
@@ -12,8 +9,7 @@ const HANDLER: &str = "from texts.mail import WORD\n\
 
 #[test]
 fn watch_is_refused_with_until_idle_and_allowed_with_an_application() {
-    let project = Project::new();
-    project.write("litepost.toml", "[app.shop]\ndatabase = 'shop.db'\n[app.shop.sink.out]\ntype = 'blackhole'\n");
+    let project = Project::with_config("[app.shop]\ndatabase = 'shop.db'\n[app.shop.sink.out]\ntype = 'blackhole'\n");
     project.good(&["migrate", "--database", "shop.db"]);
     assert!(project.bad(1, &["run", "--watch", "--until-idle"]).contains("--watch cannot be used with --until-idle"));
     let log = project.bad(0, &["run", "--watch", "--", "true"]);
@@ -25,22 +21,20 @@ mod system {
 
     #[test]
     fn edits_of_code_and_configuration_are_loaded_and_mistakes_change_nothing() {
-        let project = Project::new();
-        project.write("litepost.toml", CONFIG);
+        let project = Project::with_config(CONFIG);
         project.write("app/mail.py", HANDLER);
         let module = project.write("app/texts/mail.py", "WORD = 'a'");
         project.good(&["migrate", "--database", "shop.db"]);
         let client = litepost_testkit::release::path("clients/python/src");
-        let variables = [("PYTHONPATH", client.to_str().unwrap())];
-        let _relay = Daemon::start(&project, &["--watch", "--admin", "127.0.0.1:0"], &variables, None);
-        let read = |name| std::fs::read_to_string(project.path(name)).unwrap_or_default();
-        let send = |expected: &str| {
+        let mut command = project.command(&["run", "--watch", "--admin", "127.0.0.1:0"]);
+        command.env("PYTHONPATH", client);
+        let mut relay = Relay::spawn(command).listening();
+        let send = |relay: &mut Relay, expected: &str| {
             project.good(&["enqueue", "--database", "shop.db", "--topic", "t", "--payload", "{}"]);
-            until("the handler has run", || read("sent").len() == expected.len());
-            assert_eq!(read("sent"), expected);
+            relay.until("the handler has run", |_| project.read("sent").len() == expected.len());
+            assert_eq!(project.read("sent"), expected);
         };
-        let logged = |message: &str, times| until(message, || log_of(&project).matches(message).count() >= times);
-        send("a");
+        send(&mut relay, "a");
 
         // The same size and second, which Python's bytecode cache takes for the same file.
         let written = module.metadata().unwrap().modified().unwrap();
@@ -48,17 +42,14 @@ mod system {
         let edit = std::fs::File::options().write(true).open(project.path("edit")).unwrap();
         edit.set_modified(written + std::time::Duration::from_micros(1)).unwrap();
         std::fs::rename(project.path("edit"), &module).unwrap();
-        logged("configuration reloaded", 1);
-        send("ab");
+        relay.until_logged("configuration reloaded");
+        send(&mut relay, "ab");
 
-        project.write("litepost.toml", "[app.shop");
-        logged("the configuration is invalid", 1);
-        send("abb");
-        project.write(
-            "litepost.toml",
-            format!("{CONFIG}[app.shop.sink.log]\ntype = 'file'\nconnection.path = 'app/log'\n"),
-        );
-        send("abbb");
-        until("the new destination delivers", || !read("app/log").is_empty());
+        project.configure("[app.shop");
+        relay.until_logged("the configuration is invalid");
+        send(&mut relay, "abb");
+        project.configure(&format!("{CONFIG}[app.shop.sink.log]\ntype = 'file'\nconnection.path = 'app/log'\n"));
+        send(&mut relay, "abbb");
+        relay.until("the new destination delivers", |_| !project.read("app/log").is_empty());
     }
 }

@@ -1,19 +1,15 @@
 //! What a user sees of a webhook that throttles or rejects: `status`, the lists and the warning about `headers`.
 
 use litepost_testkit::cli::Project;
-use litepost_testkit::until;
-use serde_json::Value;
 
-use crate::daemon::Daemon;
 use crate::receiver::Receiver;
-use crate::support::column;
 
-fn shop(address: &str, keys: &str) -> Project {
+fn project_with_webhook(address: &str, keys: &str) -> Project {
     let project = Project::new();
     let connection =
         format!("{{ url = 'http://{address}/', allow_private_addresses = true, headers.x-key = '{{key}}' }}");
     let sink = format!("[app.shop.sink.hook]\ntype = 'webhook'\n{keys}\nconnection = {connection}\n");
-    project.write("litepost.toml", format!("[app.shop]\ndatabase = 'shop.db'\n{sink}"));
+    project.configure(&format!("[app.shop]\ndatabase = 'shop.db'\n{sink}"));
     project.good(&["migrate", "--database", "shop.db"]);
     project
 }
@@ -22,33 +18,27 @@ fn enqueue(project: &Project, key: &str, payload: &str) {
     project.good(&["enqueue", "--topic", "orders", "--type", "shop.tasks.send", "--key", key, "--payload", payload]);
 }
 
-fn json(project: &Project, arguments: &[&str]) -> Value {
-    serde_json::from_str(&project.good(&[arguments, &["--json"]].concat())).unwrap()
-}
-
-fn start(project: &Project) -> Daemon {
-    Daemon::start(project, &["--admin", "127.0.0.1:0"], &[], None)
-}
-
 #[test]
 fn a_throttled_key_lets_the_others_through() {
     let receiver = Receiver::start(|head| (if head.contains("x-key: 1\r") { 429 } else { 204 }, String::new()));
-    let project = shop(&receiver.address, "");
+    let project = project_with_webhook(&receiver.address, "");
     (0..12).for_each(|key| enqueue(&project, &key.to_string(), "{}"));
-    let _relay = start(&project);
-    until("the others arrive", || column(&project.path("shop.db"), "SELECT delivered FROM litepost_cursor") == [11]);
+    let mut relay = project.relay();
+    relay.until("the others arrive", |_| {
+        project.column::<i64>("shop.db", "SELECT delivered FROM litepost_cursor") == [11]
+    });
 }
 
 #[test]
 fn status_says_until_when_a_destination_waits() {
     // 410 asks for a pause of an hour.
     let receiver = Receiver::start(|_| (410, String::new()));
-    let project = shop(&receiver.address, "");
+    let project = project_with_webhook(&receiver.address, "");
     enqueue(&project, "1", "{}");
-    let relay = start(&project);
-    let row = || json(&project, &["status"])["destinations"][0].clone();
-    until("the pause is stored", || row()["next_attempt"].is_i64());
-    let (row, written) = (row(), column(&project.path("shop.db"), "SELECT created_at FROM litepost_outbox")[0]);
+    let mut relay = project.relay();
+    let row = || project.json(&["status"])["destinations"][0].clone();
+    relay.until("the pause is stored", |_| row()["next_attempt"].is_i64());
+    let (row, written) = (row(), project.column::<i64>("shop.db", "SELECT created_at FROM litepost_outbox")[0]);
     let until = row["next_attempt"].as_i64().unwrap();
     assert!((3_599_000..4_200_000).contains(&(until - written)), "{row}");
     assert!(row["error"].as_str().unwrap().ends_with("remove the destination)"), "{row}");
@@ -62,12 +52,13 @@ fn status_says_until_when_a_destination_waits() {
 #[test]
 fn the_lists_show_the_type_the_payload_and_the_attempt() {
     let receiver = Receiver::start(|head| (if head.contains("x-key: big\r") { 413 } else { 400 }, String::new()));
-    let project = shop(&receiver.address, "retry = { first = '1000h', cap = '1000h', max_attempts = 7 }");
+    let project =
+        project_with_webhook(&receiver.address, "retry = { first = '1000h', cap = '1000h', max_attempts = 7 }");
     enqueue(&project, "big", &format!("\u{1b}{}", "é".repeat(500)));
     enqueue(&project, "bad", "{\"to\":\"<ada>\"}");
-    let relay = start(&project);
-    until("both have failed", || {
-        json(&project, &["blocked"])["total"] == 1 && json(&project, &["dead", "list"])["dead"][0].is_object()
+    let mut relay = project.relay();
+    relay.until("both have failed", |_| {
+        project.json(&["blocked"])["total"] == 1 && project.json(&["dead", "list"])["dead"][0].is_object()
     });
     let start = format!("\\u{{1b}}{}…\n", "é".repeat(99));
     for (command, payload) in [(&["blocked"][..], "{\"to\":\"<ada>\"}\n"), (&["dead", "list"], &start)] {
@@ -75,11 +66,11 @@ fn the_lists_show_the_type_the_payload_and_the_attempt() {
         assert!(text.contains(&format!("shop.tasks.send\n  payload: {payload}  attempt 1 of 7: http://")), "{text}");
     }
     assert!(project.good(&["blocked", "--database", "shop.db"]).contains("  attempt 1: "));
-    let blocked = &json(&project, &["blocked"])["events"][0];
+    let blocked = &project.json(&["blocked"])["events"][0];
     assert_eq!((&blocked["type"], &blocked["max_attempts"]), (&"shop.tasks.send".into(), &7.into()));
     for (path, payload) in [("/blocked", "&lt;ada&gt;"), ("/destinations/0/shop.hook", "&lt;ada&gt;"), ("/dead", "éé…")]
     {
-        let page = relay.get(path);
+        let (_, page) = relay.get(path);
         assert!(["shop.tasks.send", payload, "attempt 1 of 7"].iter().all(|part| page.contains(part)), "{page}");
     }
 }
@@ -98,7 +89,7 @@ fn check_warns_of_request_headers_in_the_filter_without_showing_them() {
     for (headers, warns) in cases {
         let project = Project::new();
         let sink = format!("type = 'webhook'\nheaders = {{ {headers} }}\nconnection.url = 'https://example.invalid/'");
-        project.write("litepost.toml", format!("[app.shop]\ndatabase = 'shop.db'\n[app.shop.sink.hook]\n{sink}\n"));
+        project.configure(&format!("[app.shop]\ndatabase = 'shop.db'\n[app.shop.sink.hook]\n{sink}\n"));
         project.good(&["migrate"]);
         let answer = project.litepost(&["check", "--strict"]);
         assert_eq!((answer.code, answer.says("[app.shop.sink.hook.connection]")), (0, warns), "{headers}: {answer:#?}");

@@ -1,7 +1,6 @@
 //! A replay in order takes only what was asked for. The number 9 is always a statement that an operator has skipped.
 
 use litepost_testkit::cli::Project;
-use rusqlite::Connection;
 use serde_json::Value;
 
 use super::{REPLAY, holding, statement};
@@ -157,8 +156,8 @@ fn the_hint_of_a_waiting_move_names_the_holding_event() {
 /// Two files have the same key and event ids, and have skipped 9. In the second, 1 holds 3.
 fn two_files() -> Project {
     let project = holding();
-    let config = std::fs::read_to_string(project.path("litepost.toml")).unwrap();
-    project.write("litepost.toml", config.replace("shop.db'", "tenant-*.db'"));
+    let config = project.read("litepost.toml");
+    project.configure(&config.replace("shop.db'", "tenant-*.db'"));
     let files = [("tenant-a.db", &[9][..]), ("tenant-b.db", &[9, 1, 3])];
     for (file, _) in files {
         project.good(&["migrate", "--database", file]);
@@ -167,7 +166,7 @@ fn two_files() -> Project {
 
     let insert = "INSERT INTO litepost_outbox (id, topic, key, type, payload) VALUES (?, 'a', 'k', 'sql', ?)";
     for (file, numbers) in files {
-        let connection = Connection::open(project.path(file)).unwrap();
+        let connection = project.database(file);
         for (index, &number) in numbers.iter().enumerate() {
             let event_id = if index == numbers.len() / 2 { "shared".into() } else { format!("event-{index}") };
             connection.execute(insert, (event_id, statement(number))).unwrap();
