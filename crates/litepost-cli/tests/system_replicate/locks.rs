@@ -4,23 +4,23 @@ use std::cell::RefCell;
 
 use litepost::connection::{self, AccessMode};
 use litepost::write_lock;
+use litepost_testkit::cli::Project;
 use rusqlite::Connection;
 use rusqlite::trace::{TraceEvent, TraceEventCodes};
 
-use crate::site::{Running, SHOP, execute, has, open, query};
-use crate::support::Place;
+use crate::site::{SHOP, has, query};
 
 /// A database with a rollback journal and a replica.
-fn replicated() -> Place {
-    let place = Place::new();
-    execute(&place, "app.db", SHOP);
-    place.good(&["replicate", "app.db", "copy.db", "--until-idle"]);
-    place
+fn replicated() -> Project {
+    let project = Project::new();
+    project.execute("app.db", SHOP);
+    project.good(&["replicate", "app.db", "copy.db", "--until-idle"]);
+    project
 }
 
 /// The application, in a transaction that has read.
-fn reading(place: &Place) -> Connection {
-    let application = open(place, "app.db");
+fn reading(project: &Project) -> Connection {
+    let application = project.database("app.db");
     application.execute_batch("BEGIN").unwrap();
     application.query_row("SELECT count(*) FROM users", [], |_| Ok(())).unwrap();
     application
@@ -47,38 +47,38 @@ fn interleave(event: TraceEvent<'_>) {
 
 #[test]
 fn a_transaction_that_has_read_can_write_while_the_relay_wants_the_lock() {
-    let place = replicated();
-    APPLICATION.set(Some((reading(&place), false)));
-    let mut relay = connection::open(place.path("app.db"), AccessMode::ReadWrite).unwrap();
+    let project = replicated();
+    APPLICATION.set(Some((reading(&project), false)));
+    let mut relay = connection::open(project.path("app.db"), AccessMode::ReadWrite).unwrap();
     relay.trace_v2(TraceEventCodes::SQLITE_TRACE_STMT, Some(interleave)).unwrap();
 
     let tx = write_lock::begin(&relay).unwrap();
     tx.execute_batch("INSERT INTO orders (total) VALUES (7)").unwrap();
     tx.commit().unwrap();
-    assert_eq!(query(&place, "app.db", "SELECT name, min(total) FROM users, orders WHERE users.id = 1"), "eve|7");
+    assert_eq!(query(&project, "app.db", "SELECT name, min(total) FROM users, orders WHERE users.id = 1"), "eve|7");
 }
 
 #[test]
 fn a_reader_that_never_pauses_does_not_keep_the_lock_from_the_relay() {
-    let place = replicated();
-    let application = reading(&place);
-    let relay = connection::open(place.path("app.db"), AccessMode::ReadWrite).unwrap();
+    let project = replicated();
+    let application = reading(&project);
+    let relay = connection::open(project.path("app.db"), AccessMode::ReadWrite).unwrap();
 
     let tx = write_lock::begin(&relay).unwrap();
     tx.execute_batch("INSERT INTO orders (total) VALUES (7)").unwrap();
     drop(application);
     tx.commit().unwrap();
-    assert_eq!(query(&place, "app.db", "SELECT min(total) FROM orders"), "7");
+    assert_eq!(query(&project, "app.db", "SELECT min(total) FROM orders"), "7");
 }
 
 #[test]
 fn only_a_django_application_is_told_about_transaction_mode() {
     let output = |schema: &str| {
-        let place = Place::new();
-        execute(&place, "app.db", schema);
-        let mut running = Running::start(&place, &["replicate", "app.db", "copy.db", "--until-idle"]);
-        assert_eq!(running.wait(), Some(0), "{}", running.output());
-        running.output()
+        let project = Project::new();
+        project.execute("app.db", schema);
+        let mut running = project.start(&["replicate", "app.db", "copy.db", "--until-idle"]);
+        assert_eq!(running.wait().code(), Some(0), "{}", running.log());
+        running.log()
     };
     let django = output("PRAGMA journal_mode = WAL; CREATE TABLE django_migrations (id INTEGER PRIMARY KEY)");
     has(&django, &[r#""transaction_mode": "IMMEDIATE""#]);
@@ -89,11 +89,11 @@ fn only_a_django_application_is_told_about_transaction_mode() {
 
 #[test]
 fn a_dry_run_warns_that_writes_can_fail_without_wal() {
-    let place = Place::new();
-    execute(&place, "app.db", SHOP);
-    let warnings = || place.litepost(&["replicate", "app.db", "copy.db", "--dry-run"]).stderr;
+    let project = Project::new();
+    project.execute("app.db", SHOP);
+    let warnings = || project.litepost(&["replicate", "app.db", "copy.db", "--dry-run"]).stderr;
     has(&warnings(), &["not in WAL mode", "writes can fail", "busy timeout"]);
 
-    execute(&place, "app.db", "PRAGMA journal_mode = WAL");
+    project.execute("app.db", "PRAGMA journal_mode = WAL");
     assert!(!warnings().contains("WAL"));
 }

@@ -24,8 +24,6 @@ mod moving;
 #[cfg(feature = "postgres")]
 mod ownership;
 mod site;
-#[path = "../it/support.rs"]
-mod support;
 #[cfg(feature = "postgres")]
 mod to_postgres;
 #[cfg(feature = "postgres")]

@@ -12,11 +12,7 @@ const MOVE_STEPS: [&[&str]; 4] = [&["--dry-run"], &["--until-idle"], &["--cutove
 
 /// What each step of a move prints.
 fn move_to(project: &Project, url: &str) -> [String; 4] {
-    MOVE_STEPS.map(|flags| {
-        let answer = project.litepost(&[&["replicate", "app.db", url], flags].concat());
-        assert_eq!(answer.code, 0, "{answer:#?}");
-        answer.stdout + &answer.stderr
-    })
+    MOVE_STEPS.map(|flags| project.output(0, &[&["replicate", "app.db", url], flags].concat()))
 }
 
 fn reset_target(server: &Postgres, sql: &str) {

@@ -1,9 +1,9 @@
 //! Which of a target's rows are the application's: after a cutover, and in tables that are named like a migration history.
 
+use litepost_testkit::cli::Project;
 use litepost_testkit::servers::Postgres;
 
-use crate::site::{Running, execute, has, json, postgres, query, site};
-use crate::support::Place;
+use crate::site::{has, postgres, query, site};
 
 const ORDERS: &str = "CREATE TABLE orders (id integer PRIMARY KEY); CREATE TABLE carts (id integer PRIMARY KEY);";
 const RELEASES: &str = "CREATE TABLE version (name text PRIMARY KEY); CREATE TABLE ticket (id integer PRIMARY KEY);";
@@ -12,7 +12,7 @@ const DROP_RECORDS: &str =
 
 /// An application with the same schema in SQLite and in PostgreSQL.
 struct Application {
-    place: Place,
+    project: Project,
     server: Postgres,
 }
 
@@ -20,7 +20,7 @@ impl Application {
     fn new(schema: &str, source_rows: &str, seed_rows: &str) -> Self {
         let server = postgres();
         server.psql(&format!("{schema} {seed_rows}"));
-        Self { place: site(&format!("{schema} {source_rows}")), server }
+        Self { project: site(&format!("{schema} {source_rows}")), server }
     }
 
     fn with_releases() -> Self {
@@ -40,15 +40,8 @@ impl Application {
     }
 
     #[track_caller]
-    fn run(&self, code: i32, arguments: &[&str]) -> String {
-        let answer = self.place.litepost(arguments);
-        assert_eq!(answer.code, code, "{answer:#?}");
-        answer.stdout + &answer.stderr
-    }
-
-    #[track_caller]
     fn replicate(&self, code: i32, flags: &[&str]) -> String {
-        self.run(code, &[&["replicate", "app.db", &self.server.url(), "--name", "shop.pg"], flags].concat())
+        self.project.output(code, &[&["replicate", "app.db", &self.server.url(), "--name", "shop.pg"], flags].concat())
     }
 
     fn target_rows(&self, table: &str) -> String {
@@ -83,22 +76,22 @@ fn a_fenced_replica_without_records_changes_nothing_in_the_target() {
 fn overwrite_in_a_configuration_does_not_undo_a_cutover() {
     let app = Application::moved_without_records();
     let replica = format!("type = 'postgres'\noverwrite = true\nconnection.url = '{}'", app.server.url());
-    app.place.write("litepost.toml", format!("[app.shop]\ndatabase = 'app.db'\n[app.shop.replica.pg]\n{replica}"));
+    app.project.configure(&format!("[app.shop]\ndatabase = 'app.db'\n[app.shop.replica.pg]\n{replica}"));
 
     for arguments in [["run", "--until-idle"], ["replicate", "--repair"]] {
-        has(&app.run(1, &arguments), &["the replica was cut over"]);
+        has(&app.project.output(1, &arguments), &["the replica was cut over"]);
     }
     assert_eq!(app.target_rows("orders"), "1\n2");
 
-    app.run(0, &["replicate", "--repair", "--overwrite"]);
+    app.project.output(0, &["replicate", "--repair", "--overwrite"]);
     assert_eq!(app.target_rows("orders"), "1");
 }
 
 #[test]
 fn a_fenced_replica_takes_no_table_from_a_later_source() {
     let app = Application::moved_without_records();
-    execute(&app.place, "later.db", &format!("{ORDERS} INSERT INTO orders VALUES (7)"));
-    app.run(0, &["replicate", "later.db", &app.server.url(), "--overwrite", "--until-idle"]);
+    app.project.execute("later.db", &format!("{ORDERS} INSERT INTO orders VALUES (7)"));
+    app.project.output(0, &["replicate", "later.db", &app.server.url(), "--overwrite", "--until-idle"]);
 
     has(&app.replicate(1, &["--overwrite", "--until-idle"]), &["another database"]);
     assert_eq!(app.target_rows("orders"), "7");
@@ -108,11 +101,14 @@ fn a_fenced_replica_takes_no_table_from_a_later_source() {
 fn status_does_not_advise_lifting_the_fence_and_removal_warns() {
     let app = Application::moved_without_records();
 
-    let status = app.run(0, &["status", "--database", "app.db"]);
+    let status = app.project.output(0, &["status", "--database", "app.db"]);
     assert!(status.contains("was cut over") && !status.contains("--remove"), "{status}");
 
     has(&app.replicate(0, &["--remove", "--dry-run"]), &["--overwrite deletes what was written"]);
-    has(&app.run(0, &["forget", "shop.pg", "--database", "app.db"]), &["--overwrite deletes what was written"]);
+    has(
+        &app.project.output(0, &["forget", "shop.pg", "--database", "app.db"]),
+        &["--overwrite deletes what was written"],
+    );
 }
 
 #[test]
@@ -126,10 +122,10 @@ fn a_refusal_names_the_version_table_that_overwrite_would_replace() {
 #[test]
 fn a_fenced_source_can_fill_a_second_target() {
     let app = Application::moved_without_records();
-    execute(&app.place, "second.db", &format!("{ORDERS} INSERT INTO orders VALUES (9)"));
+    app.project.execute("second.db", &format!("{ORDERS} INSERT INTO orders VALUES (9)"));
 
-    app.run(0, &["replicate", "app.db", "second.db", "--overwrite", "--until-idle"]);
-    assert_eq!(query(&app.place, "second.db", "SELECT id FROM orders"), "1");
+    app.project.output(0, &["replicate", "app.db", "second.db", "--overwrite", "--until-idle"]);
+    assert_eq!(query(&app.project, "second.db", "SELECT id FROM orders"), "1");
 }
 
 #[test]
@@ -141,7 +137,7 @@ fn the_applications_version_table_must_be_copied_before_the_cutover() {
     for flags in [&["--verify"][..], &["--cutover", "--dry-run"], &["--cutover"], &["--cutover"]] {
         has(&app.replicate(1, flags), &["--overwrite", "--exclude version"]);
     }
-    execute(&app.place, "app.db", "INSERT INTO version VALUES ('3.2')");
+    app.project.execute("app.db", "INSERT INTO version VALUES ('3.2')");
 
     app.replicate(0, &["--overwrite", "--until-idle"]);
     app.replicate(0, &["--verify"]);
@@ -162,7 +158,7 @@ fn a_version_table_can_be_excluded_later() {
 #[test]
 fn a_cutover_with_overwrite_does_not_pass_a_table_that_the_running_replica_leaves_alone() {
     let app = Application::with_releases();
-    let mut replica = Running::start(&app.place, &["replicate", "app.db", &app.server.url(), "--name", "shop.pg"]);
+    let mut replica = app.project.start(&["replicate", "app.db", &app.server.url(), "--name", "shop.pg"]);
     replica.until("the first copy", |_| app.target_rows("ticket") == "1");
 
     has(&app.replicate(1, &["--cutover", "--overwrite"]), &["table version is not copied"]);
@@ -197,8 +193,8 @@ fn migration_histories_stay_and_are_named_as_not_compared() {
     app.replicate(0, &["--overwrite", "--exclude", "payload_migrations", "--until-idle"]);
     has(&app.replicate(0, &["--verify"]), &["version is not compared", "payload_migrations is not compared"]);
     let answer =
-        app.place.litepost(&["replicate", "app.db", &app.server.url(), "--name=shop.pg", "--verify", "--json"]);
-    assert_eq!(json(&answer.stdout)["replicas"][0]["ignored"][1]["name"], "version");
+        app.project.litepost(&["replicate", "app.db", &app.server.url(), "--name=shop.pg", "--verify", "--json"]);
+    assert_eq!(answer.json()["replicas"][0]["ignored"][1]["name"], "version");
 
     app.replicate(0, &["--cutover"]);
     assert_eq!([app.target_rows("version"), app.target_rows("payload_migrations")], ["1|2", "2"]);

@@ -3,7 +3,7 @@
 use litepost_inbox::{Dialect, Inbox, InboxOptions};
 use litepost_testkit::servers::Postgres;
 
-use crate::site::{execute, site};
+use crate::site::site;
 
 const ORDERS: &str = "CREATE TABLE orders (id integer PRIMARY KEY)";
 
@@ -18,19 +18,19 @@ fn require_lifted_timeout(server: &Postgres, tables: &[&str]) {
 #[test]
 fn a_move_lifts_the_transaction_timeout() {
     let inbox = Inbox::with_options("litepost_inbox", InboxOptions::default()).unwrap();
-    let place = site(&format!("{ORDERS}; INSERT INTO orders VALUES (1); {}", inbox.schema(Dialect::Sqlite)));
-    execute(&place, "app.db", "INSERT INTO litepost_inbox (scope, message_id, processed_at) VALUES ('s', 'm', 1)");
-    place.good(&["migrate", "--database", "app.db"]);
-    place.good(&["enqueue", "--database", "app.db", "--topic", "orders", "--payload", "{}"]);
+    let project = site(&format!("{ORDERS}; INSERT INTO orders VALUES (1); {}", inbox.schema(Dialect::Sqlite)));
+    project.execute("app.db", "INSERT INTO litepost_inbox (scope, message_id, processed_at) VALUES ('s', 'm', 1)");
+    project.good(&["migrate", "--database", "app.db"]);
+    project.good(&["enqueue", "--database", "app.db", "--topic", "orders", "--payload", "{}"]);
 
     let server = Postgres::start_version_18();
     let url = server.url();
     server.psql(&format!("{ORDERS}; {}", inbox.schema(Dialect::Postgres)));
-    place.good(&["migrate", "--database", &url]);
+    project.good(&["migrate", "--database", &url]);
     require_lifted_timeout(&server, &["orders", "litepost_inbox", "litepost_log_data"]);
 
-    place.good(&["replicate", "app.db", &url, "--until-idle"]);
-    place.good(&["replicate", "app.db", &url, "--cutover"]);
+    project.good(&["replicate", "app.db", &url, "--until-idle"]);
+    project.good(&["replicate", "app.db", &url, "--cutover"]);
 
     assert_eq!(server.psql("SELECT id, message_id FROM orders, litepost_inbox"), "1|m");
     let first_topic = "SELECT topic FROM litepost_log_data WHERE seq = 1 UNION SELECT topic FROM litepost_aside";
@@ -43,11 +43,11 @@ fn a_sql_destination_lifts_the_transaction_timeout() {
     server.psql(ORDERS);
     require_lifted_timeout(&server, &["orders"]);
 
-    let place = site("");
+    let project = site("");
     let destination = format!("type = 'postgres'\ntables = ['orders']\nconnection.url = '{}'", server.url());
-    place.write("litepost.toml", format!("[app.shop]\ndatabase = 'app.db'\n[app.shop.db.pg]\n{destination}"));
-    place.good(&["migrate"]);
-    place.good(&[
+    project.configure(&format!("[app.shop]\ndatabase = 'app.db'\n[app.shop.db.pg]\n{destination}"));
+    project.good(&["migrate"]);
+    project.good(&[
         "enqueue",
         "--topic=orders",
         "--type=sql",
@@ -55,6 +55,6 @@ fn a_sql_destination_lifts_the_transaction_timeout() {
         r#"{"sql": "INSERT INTO orders VALUES (1)"}"#,
     ]);
 
-    place.good(&["run", "--until-idle"]);
+    project.good(&["run", "--until-idle"]);
     assert_eq!(server.psql("SELECT id FROM orders"), "1");
 }

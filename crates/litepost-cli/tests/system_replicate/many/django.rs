@@ -6,14 +6,14 @@ use crate::site::{has, python};
 fn migrate_while_replicating(count: usize) {
     let tenants = Tenants::new(&[], "");
     let django =
-        |name: &str, step: &str| python(&tenants.place, "django_site/manage.py", &[step], &[("SQLITE_FILE", name)]);
+        |name: &str, step: &str| python(&tenants.project, "django_site/manage.py", &[step], &[("SQLITE_FILE", name)]);
     let file = |number: usize| format!("tenants/{number}.db");
     django("template.db", "install");
     for number in 1..count {
-        std::fs::copy(tenants.place.path("template.db"), tenants.place.path(&file(number))).unwrap();
+        std::fs::copy(tenants.project.path("template.db"), tenants.project.path(&file(number))).unwrap();
     }
     let mut running = tenants.start();
-    running.until_printed("following changes");
+    running.until_logged("following changes");
     django(&file(0), "install");
     let having =
         |condition: &str| tenants.rows(&format!("SELECT count(DISTINCT tenant) FROM shop_order o WHERE {condition}"));

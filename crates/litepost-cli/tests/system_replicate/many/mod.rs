@@ -8,10 +8,10 @@ mod schemas;
 #[cfg(feature = "failpoints")]
 mod turns;
 
+use litepost_testkit::cli::{Project, Relay};
 use litepost_testkit::servers::Postgres;
 
-use crate::site::{Running, execute, postgres};
-use crate::support::Place;
+use crate::site::postgres;
 
 const PATTERN: &str = "tenants/*.db";
 
@@ -19,14 +19,14 @@ const PATTERN: &str = "tenants/*.db";
 struct Tenants {
     server: Postgres,
     url: String,
-    place: Place,
+    project: Project,
 }
 
 impl Tenants {
     fn new(names: &[&str], schema: &str) -> Self {
-        let (server, place) = (postgres(), Place::new());
-        std::fs::create_dir(place.path("tenants")).unwrap();
-        let tenants = Self { url: server.url(), server, place };
+        let (server, project) = (postgres(), Project::new());
+        std::fs::create_dir(project.path("tenants")).unwrap();
+        let tenants = Self { url: server.url(), server, project };
         for name in names {
             tenants.execute(name, &format!("PRAGMA journal_mode = WAL; {schema}"));
         }
@@ -34,12 +34,12 @@ impl Tenants {
     }
 
     fn execute(&self, name: &str, sql: &str) {
-        execute(&self.place, &format!("tenants/{name}.db"), sql);
+        self.project.execute(&format!("tenants/{name}.db"), sql);
     }
 
     fn delete(&self, name: &str) {
         for suffix in ["", "-wal", "-shm"] {
-            let _ = std::fs::remove_file(self.place.path(&format!("tenants/{name}.db{suffix}")));
+            let _ = std::fs::remove_file(self.project.path(&format!("tenants/{name}.db{suffix}")));
         }
     }
 
@@ -47,21 +47,19 @@ impl Tenants {
         [&["replicate", PATTERN, &self.url, "--source-column", "tenant"], flags].concat()
     }
 
-    fn start(&self) -> Running {
-        Running::start(&self.place, &self.arguments(&[]))
+    fn start(&self) -> Relay {
+        self.project.start(&self.arguments(&[]))
     }
 
     #[track_caller]
     fn good(&self, flags: &[&str]) -> String {
-        self.place.good(&self.arguments(flags))
+        self.project.good(&self.arguments(flags))
     }
 
     /// Both streams of a command that must fail.
     #[track_caller]
     fn bad(&self, flags: &[&str]) -> String {
-        let answer = self.place.litepost(&self.arguments(flags));
-        assert_eq!(answer.code, 1, "{answer:#?}");
-        answer.stdout + &answer.stderr
+        self.project.output(1, &self.arguments(flags))
     }
 
     /// The rows of a query in the target, on one line.

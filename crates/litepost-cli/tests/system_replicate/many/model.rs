@@ -47,7 +47,7 @@ impl Model {
     fn commit(&mut self, name: &str, sql: &str) {
         self.tenants.execute(name, &format!("BEGIN IMMEDIATE; {sql}; COMMIT"));
         let (mut state, ask) =
-            (State::new(), |sql: &str| query(&self.tenants.place, &format!("tenants/{name}.db"), sql));
+            (State::new(), |sql: &str| query(&self.tenants.project, &format!("tenants/{name}.db"), sql));
         for table in TABLES {
             let columns = ask(&format!("SELECT name FROM pragma_table_info('{table}') ORDER BY name"));
             let values: Vec<String> = columns.lines().map(|column| format!("'{column}=' || {column}")).collect();

@@ -1,25 +1,25 @@
 //! Status, the dashboard, verification, repair and removal.
 
+use litepost_testkit::cli::Relay;
+
 use super::{PATTERN, Tenants};
-use crate::site::{Running, SHOP, has, json, query};
+use crate::site::{SHOP, has, query};
 
 #[test]
 fn broken_sources_are_named_and_the_others_continue() {
     let names: Vec<String> = (0..18).map(|number| format!("fine{number:02}")).collect();
     let tenants = Tenants::new(&names.iter().map(String::as_str).chain(["<unfit>"]).collect::<Vec<_>>(), SHOP);
     tenants.execute("<unfit>", "UPDATE orders SET total = 'much' WHERE id = 11");
-    tenants.place.write("tenants/corrupt.db", "not a database ".repeat(100));
+    tenants.project.write("tenants/corrupt.db", "not a database ".repeat(100));
     // Any further connection would be refused.
     tenants.server.psql("CREATE ROLE few LOGIN CONNECTION LIMIT 8; GRANT ALL ON SCHEMA public TO few");
     let url = tenants.url.replace("postgres@", "few@");
     let replica = format!("type = 'postgres'\nconnection.url = '{url}'\nsource_column = 'tenant'");
-    tenants
-        .place
-        .write("litepost.toml", format!("[app.shop]\ndatabase = '{PATTERN}'\n[app.shop.replica.all]\n{replica}"));
-    let mut command = tenants.place.command(&["run", "--admin", "127.0.0.1:0"]);
+    tenants.project.configure(&format!("[app.shop]\ndatabase = '{PATTERN}'\n[app.shop.replica.all]\n{replica}"));
+    let mut command = tenants.project.command(&["run", "--admin", "127.0.0.1:0"]);
     command.env("LOG_LEVEL", "info");
-    let mut relay = Running::of(command);
-    relay.until_printed("<unfit>.db: table orders, key 11");
+    let mut relay = Relay::spawn(command);
+    relay.until_logged("<unfit>.db: table orders, key 11");
     tenants.execute("late", SHOP);
     let copied = || tenants.rows("SELECT count(DISTINCT tenant) FROM users");
     relay.until("the others are copied", |_| copied() == "19");
@@ -28,7 +28,7 @@ fn broken_sources_are_named_and_the_others_continue() {
     for arguments in [&["status"][..], &["status", "--database", PATTERN]] {
         let mut status = String::new();
         relay.until("status has the totals", |_| {
-            status = tenants.place.litepost(arguments).stdout;
+            status = tenants.project.litepost(arguments).stdout;
             status.contains(totals)
         });
         has(
@@ -40,16 +40,16 @@ fn broken_sources_are_named_and_the_others_continue() {
         );
         assert!(!status.contains("fine"), "{status}");
     }
-    let status = tenants.place.litepost(&["status", "--json"]);
-    assert_eq!((status.code, json(&status.stdout)["destinations"][0]["sources"].as_array().unwrap().len()), (1, 21));
-    let page = relay.get("/");
+    let status = tenants.project.litepost(&["status", "--json"]);
+    assert_eq!((status.code, status.json()["destinations"][0]["sources"].as_array().unwrap().len()), (1, 21));
+    let (_, page) = relay.get("/");
     has(&page, &["Sources", "tenants/corrupt.db"]);
     assert!(!page.contains("fine0") && !page.contains("<unfit>"), "{page}");
 
     tenants.execute("<unfit>", "UPDATE orders SET total = 1");
     relay.until("the corrected source is copied", |_| copied() == "20");
-    assert!(!relay.output().contains("too many connections"), "{}", relay.output());
-    let verified = tenants.place.litepost(&["replicate", "--verify"]);
+    assert!(!relay.log().contains("too many connections"), "{}", relay.log());
+    let verified = tenants.project.litepost(&["replicate", "--verify"]);
     assert!(verified.code == 1 && verified.says("20 of 21 sources") && verified.says("(corrupt.db)"), "{verified:#?}");
 }
 
@@ -67,7 +67,7 @@ fn verify_repair_and_remove_apply_to_one_source_or_to_all() {
     tenants.good(&["--repair", "--source", "a.db"]);
     assert_eq!(tenants.totals(), "a.db|5119 b.db|5120 c.db|5119 gone.db|5119");
     tenants.good(&["--repair"]);
-    has(&tenants.place.good(&["status", "--target", &tenants.url]), &["4 sources", "gone.db"]);
+    has(&tenants.project.good(&["status", "--target", &tenants.url]), &["4 sources", "gone.db"]);
 
     has(&tenants.bad(&["--remove-source", "gone"]), &["no source gone", "gone.db"]);
     tenants.good(&["--remove-source", "*", "--dry-run"]);
@@ -77,11 +77,15 @@ fn verify_repair_and_remove_apply_to_one_source_or_to_all() {
     running.until("the new file arrives", |_| tenants.totals() == "0new.db|5119 a.db|5119 b.db|5119 c.db|5119");
     assert_eq!(tenants.rows("SELECT DISTINCT tables -> 'users' FROM litepost_sources"), r#"["id", "name"]"#);
     has(&tenants.bad(&["--remove"]), &["would add it again"]);
-    running.stop("-TERM");
+    running.stop("TERM");
 
     let is_clean = |name| {
-        query(&tenants.place, &format!("tenants/{name}.db"), "SELECT 1 FROM sqlite_schema WHERE name LIKE 'litepost%'")
-            .is_empty()
+        query(
+            &tenants.project,
+            &format!("tenants/{name}.db"),
+            "SELECT 1 FROM sqlite_schema WHERE name LIKE 'litepost%'",
+        )
+        .is_empty()
     };
     tenants.good(&["--remove", "--source", "a.db"]);
     assert_eq!(["a", "b", "c"].map(is_clean), [true, false, false]);
@@ -122,8 +126,11 @@ fn a_mistaken_command_changes_no_file() {
         (&["tenants/a.db", url, column], "the source has no name"),
         (&["tenants/a.db", url, "--source=a"], "no source column"),
     ] {
-        has(&tenants.place.bad(1, &[&["replicate", "--until-idle"], arguments].concat()), &[expected]);
+        has(&tenants.project.bad(1, &[&["replicate", "--until-idle"], arguments].concat()), &[expected]);
     }
     has(&tenants.bad(&["--cutover"]), &["cannot be cut over"]);
-    assert_eq!(query(&tenants.place, "tenants/a.db", "SELECT name FROM sqlite_schema WHERE name LIKE 'litepost%'"), "");
+    assert_eq!(
+        query(&tenants.project, "tenants/a.db", "SELECT name FROM sqlite_schema WHERE name LIKE 'litepost%'"),
+        ""
+    );
 }

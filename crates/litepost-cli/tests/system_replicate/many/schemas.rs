@@ -51,7 +51,7 @@ fn a_running_source_notices_a_new_type_and_a_column_that_was_dropped_and_added_a
     let schema = "CREATE TABLE t (id INTEGER PRIMARY KEY, code TEXT); INSERT INTO t VALUES (1, '1')";
     let tenants = Tenants::new(&["a", "b"], schema);
     let mut running = tenants.start();
-    running.until_printed("following changes");
+    running.until_logged("following changes");
     let codes = || tenants.rows("SELECT to_jsonb(t) ->> 'code' FROM t ORDER BY tenant, id");
     tenants.server.psql("ALTER TABLE t DROP code");
     tenants.execute("a", "INSERT INTO t VALUES (2, '2')");
@@ -62,7 +62,7 @@ fn a_running_source_notices_a_new_type_and_a_column_that_was_dropped_and_added_a
 
     tenants.server.psql("ALTER TABLE t ALTER code TYPE bigint USING code::bigint");
     tenants.execute("a", "UPDATE t SET code = '007' WHERE id = 1");
-    running.until("it has tried", |running| running.output().contains("column code") || codes() != "1 2 1 3");
+    running.until("it has tried", |running| running.log().contains("column code") || codes() != "1 2 1 3");
     assert_eq!(codes(), "1 2 1 3");
 }
 
@@ -70,13 +70,13 @@ fn a_running_source_notices_a_new_type_and_a_column_that_was_dropped_and_added_a
 fn a_reader_delays_only_the_source_that_needs_a_new_column() {
     let tenants = Tenants::new(&["a", "b"], SHOP);
     let mut running = tenants.start();
-    running.until_printed("following changes");
+    running.until_logged("following changes");
     let arguments = ["-Xq", &tenants.url, "-c", "BEGIN", "-c", "LOCK orders IN ACCESS SHARE MODE", "-f", "-"];
     let mut reader = Command::new("psql").args(arguments).stdin(Stdio::piped()).spawn().unwrap();
     let locks = "SELECT count(*) FROM pg_locks JOIN pg_stat_activity USING (pid) WHERE relation = 'orders'::regclass AND application_name = 'psql'";
     running.until("the reader has its lock", |_| tenants.rows(locks) == "1");
     tenants.execute("a", "BEGIN IMMEDIATE; ALTER TABLE orders ADD note TEXT; UPDATE orders SET total = 1; COMMIT");
-    running.until_printed("waits for a long transaction");
+    running.until_logged("waits for a long transaction");
     tenants.execute("b", "UPDATE orders SET total = 2");
     running.until("the other source continues", |_| tenants.totals() == "a.db|5119 b.db|4");
     assert!(reader.wait().unwrap().success());
