@@ -3,21 +3,18 @@
 pub(crate) mod remedies;
 pub(crate) mod tenant;
 
-use std::io::{Read as _, Write as _};
-use std::net::TcpStream;
-use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 
-use litepost_testkit::until;
+use litepost_testkit::cli::{Answer, Project, Relay};
 use serde_json::{Value, json};
 
 /// The app `shop`, with a migrated outbox.
 pub(crate) struct Site<'a> {
+    pub(crate) project: &'a Project,
+    /// The project's command, with any arguments that select the configuration.
     pub(crate) command: &'a dyn Fn(&[&str]) -> Command,
     /// Writes the configuration; the text follows the app's `database`.
     pub(crate) configure: &'a dyn Fn(&str),
-    /// The working directory of commands.
-    pub(crate) directory: &'a Path,
 }
 
 /// What every surface must say about `shop.copy`.
@@ -52,7 +49,7 @@ pub(crate) const INCIDENTS: [Incident; 7] = [
     Incident {
         keys: "",
         cause: |site| {
-            std::fs::remove_dir_all(site.directory.join("target")).unwrap();
+            std::fs::remove_dir_all(site.project.path("target")).unwrap();
             site.insert(1);
         },
         expected: Expected {
@@ -129,7 +126,7 @@ impl Incident {
     pub(crate) fn check(&self, site: &Site<'_>) {
         site.prepare(self.keys);
         (self.cause)(site);
-        site.assert_reports(&site.relay(), &self.expected);
+        site.assert_reports(&mut site.relay(), &self.expected);
     }
 }
 
@@ -139,27 +136,27 @@ impl Site<'_> {
         (self.configure)(&format!(
             "[app.shop.db.copy]\ntype = 'sqlite'\ntables = ['t']\nconnection.path = 'target/copy.db'\n{keys}\n"
         ));
-        std::fs::create_dir(self.directory.join("target")).unwrap();
+        std::fs::create_dir(self.project.path("target")).unwrap();
         self.in_target("CREATE TABLE t (n CHECK (n > 0))");
     }
 
     fn in_target(&self, sql: &str) {
-        rusqlite::Connection::open(self.directory.join("target/copy.db")).unwrap().execute_batch(sql).unwrap();
+        self.project.execute("target/copy.db", sql);
     }
 
-    fn stdout(&self, arguments: &[&str]) -> String {
-        String::from_utf8((self.command)(arguments).output().unwrap().stdout).unwrap()
+    fn litepost(&self, arguments: &[&str]) -> Answer {
+        Answer::of((self.command)(arguments).output().unwrap())
     }
 
     /// What a command prints on both streams, whatever its exit status.
     fn output(&self, arguments: &[&str]) -> String {
-        let output = (self.command)(arguments).output().unwrap();
-        String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
+        let answer = self.litepost(arguments);
+        answer.stdout + &answer.stderr
     }
 
     pub(crate) fn good(&self, arguments: &[&str]) {
-        let output = (self.command)(arguments).output().unwrap();
-        assert!(output.status.success(), "{arguments:?}: {output:?}");
+        let answer = self.litepost(arguments);
+        assert_eq!(answer.code, 0, "{arguments:?}: {answer:#?}");
     }
 
     fn enqueue(&self, sql: &str, more: &[&str]) {
@@ -171,35 +168,22 @@ impl Site<'_> {
         self.enqueue(&format!("INSERT INTO t VALUES ({number})"), &[]);
     }
 
-    fn log(&self) -> Vec<Value> {
-        let log = std::fs::read_to_string(self.directory.join("relay.log")).unwrap();
-        log.lines().filter_map(|line| serde_json::from_str(line).ok()).collect()
-    }
-
     pub(crate) fn relay(&self) -> Relay {
-        let log = std::fs::File::create(self.directory.join("relay.log")).unwrap();
-        let mut command = (self.command)(&["run", "--admin", "127.0.0.1:0"]);
-        let child = command.stdout(Stdio::null()).stderr(log).spawn().unwrap();
-        let mut relay = Relay { child, address: String::new() };
-        until("the relay listens", || {
-            relay.address.extend(self.log().iter().find_map(|line| line["address"].as_str()));
-            !relay.address.is_empty()
-        });
-        relay
+        Relay::spawn((self.command)(&["run", "--admin", "127.0.0.1:0"])).listening()
     }
 
-    pub(crate) fn assert_reports(&self, relay: &Relay, expected: &Expected) {
+    pub(crate) fn assert_reports(&self, relay: &mut Relay, expected: &Expected) {
         let mut row = Value::Null;
-        until(&format!("status shows {} {:?}", expected.condition, expected.problems), || {
-            row = serde_json::from_str::<Value>(&self.stdout(&["status", "--json"])).unwrap()["destinations"][0].take();
+        relay.until(&format!("status shows {} {:?}", expected.condition, expected.problems), |_| {
+            row = self.litepost(&["status", "--json"]).json()["destinations"][0].take();
             let kinds = row["problems"].as_array().into_iter().flatten().map(|problem| &problem["kind"]);
             row["condition"] == expected.condition && kinds.eq(expected.problems)
         });
         let label = expected.condition.replace('_', " ");
-        let status = self.stdout(&["status"]);
+        let status = self.litepost(&["status"]).stdout;
         assert!(status.lines().nth(1).unwrap().contains(&label) && status.contains(expected.cause), "{status}");
 
-        let doctor: Value = serde_json::from_str(&self.stdout(&["doctor", "--json", "--watch", "100"])).unwrap();
+        let doctor = self.litepost(&["doctor", "--json", "--watch", "100"]).json();
         let checks = doctor["checks"].as_array().unwrap().iter();
         let found: Vec<_> = checks.filter(|check| check["about"] == "shop.copy" && check["level"] != "fine").collect();
         assert_eq!(found.len(), expected.problems.len(), "{doctor:#}");
@@ -207,9 +191,9 @@ impl Site<'_> {
         assert!(json!(found).to_string().contains(expected.cause), "{doctor:#}");
 
         if expected.condition == "stopped" {
-            let drained = (self.command)(&["drain", "shop.copy", "--timeout", "0.1"]).output().unwrap();
-            let said = String::from_utf8_lossy(&drained.stderr).split_whitespace().collect::<Vec<_>>().join(" ");
-            assert!(drained.status.code() == Some(1) && said.contains(expected.cause), "{drained:?}");
+            let drained = self.litepost(&["drain", "shop.copy", "--timeout", "0.1"]);
+            let said = drained.stderr.split_whitespace().collect::<Vec<_>>().join(" ");
+            assert!(drained.code == 1 && said.contains(expected.cause), "{drained:?}");
         }
 
         let (code, ready) = relay.get("/ready");
@@ -228,9 +212,9 @@ impl Site<'_> {
 
         if let Some((level, text)) = expected.logged {
             let is_it = |line: &Value| line["level"] == level && line.to_string().contains(text);
-            until("the log says so", || self.log().iter().any(is_it));
+            relay.until("the log says so", |relay| relay.records().iter().any(is_it));
         }
-        assert!(!json!(self.log()).to_string().contains("taken over"), "{:#?}", self.log());
+        assert!(!relay.log().contains("taken over"));
     }
 
     /// Evaluates the shipped rules after 15 minutes of these values. The rule for free space depends on the machine.
@@ -250,32 +234,8 @@ impl Site<'_> {
                 }],
             }],
         });
-        let file = self.directory.join("alerts.json");
-        std::fs::write(&file, test.to_string()).unwrap();
+        let file = self.project.write("alerts.json", test.to_string());
         let output = Command::new("promtool").args(["test", "rules"]).arg(file).output().unwrap();
         assert!(output.status.success(), "{output:?}");
-    }
-}
-
-/// A relay that is killed when dropped.
-pub(crate) struct Relay {
-    child: Child,
-    address: String,
-}
-
-impl Relay {
-    fn get(&self, path: &str) -> (u16, String) {
-        let mut socket = TcpStream::connect(&self.address).unwrap();
-        write!(socket, "GET {path} HTTP/1.0\r\nHost: {}\r\n\r\n", self.address).unwrap();
-        let mut response = String::new();
-        socket.read_to_string(&mut response).unwrap();
-        (response[9..12].parse().unwrap(), response)
-    }
-}
-
-impl Drop for Relay {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
     }
 }

@@ -1,12 +1,10 @@
 //! Incidents that a suggested command ends. Each command is pasted into a shell, beside a running relay.
 
-use std::process::Command;
-
+use litepost_testkit::cli::{Project, Relay};
 use litepost_testkit::http::{HttpServer, Reply};
-use litepost_testkit::until;
 
+use super::Site;
 use super::tenant::{KEY, Tenant};
-use super::{Relay, Site};
 
 pub(crate) struct Remedy {
     /// Keys of `shop.copy`.
@@ -115,9 +113,9 @@ impl Remedy {
         assert!(tenant.file.is_some() || !self.needs_file);
         let webhook = self.provoke(&tenants);
 
-        let relay = site.relay();
+        let mut relay = site.relay();
         for affected in &tenants {
-            until(self.words, || affected.output(&["status"]).contains(self.words));
+            relay.until(self.words, |_| affected.output(&["status"]).contains(self.words));
         }
         site.in_target("DELETE FROM rejected");
         let neighbour_before = neighbour.map(Tenant::state);
@@ -129,16 +127,16 @@ impl Remedy {
         // The other reports cost time, so only one command for a pause, a copy and a stop is looked for there.
         if neighbour.is_some() && (self.words == PAUSED.words || [COPIED.command, LOST.command].contains(&self.command))
         {
-            assert_always_restricted(site, &relay, command);
+            assert_always_restricted(site, &mut relay, command);
         }
-        paste(site, command);
+        paste(site.project, command);
 
         tenant.insert(9);
-        until(&format!("delivery continues after {command}"), || tenant.rows().contains(&9));
+        relay.until(&format!("delivery continues after {command}"), |_| tenant.rows().contains(&9));
         assert_eq!(tenant.rows(), self.rows, "{command}");
-        until("the problem has ended", || !tenant.output(&["status"]).contains(self.words));
+        relay.until("the problem has ended", |_| !tenant.output(&["status"]).contains(self.words));
         if self.keys.contains("THROTTLED_URL") {
-            until("the webhook has the event", || webhook.taken().len() == 1);
+            relay.until("the webhook has the event", |_| webhook.taken().len() == 1);
         }
         assert_eq!(neighbour.map(Tenant::state), neighbour_before, "{command}");
     }
@@ -175,22 +173,13 @@ pub(crate) fn suggested<'a>(output: &'a str, start: &str) -> &'a str {
 }
 
 /// Runs `command` in a shell, where it must succeed.
-pub(crate) fn paste(site: &Site<'_>, command: &str) {
-    let template = (site.command)(&["status"]);
-    let output = Command::new("/bin/sh")
-        .args(["-c", &format!("litepost() {{ \"$PROGRAM\" \"$@\"; }}; {command}")])
-        .current_dir(site.directory)
-        .env_clear()
-        .envs(template.get_envs().filter_map(|(name, value)| Some((name, value?))))
-        .env("PROGRAM", template.get_program())
-        .output()
-        .unwrap();
-
-    assert!(output.status.success(), "{command}: {output:?}");
+pub(crate) fn paste(project: &Project, command: &str) {
+    let answer = project.script(command);
+    assert_eq!(answer.code, 0, "{command}: {answer:#?}");
 }
 
 /// Checks that nothing suggests `command` without its file.
-fn assert_always_restricted(site: &Site<'_>, relay: &Relay, command: &str) {
+fn assert_always_restricted(site: &Site<'_>, relay: &mut Relay, command: &str) {
     let (unrestricted, _) = command.split_once(" --database").unwrap_or_else(|| panic!("no file in {command}"));
     let reports = [
         site.output(&["status", "--json"]),
@@ -199,7 +188,7 @@ fn assert_always_restricted(site: &Site<'_>, relay: &Relay, command: &str) {
         relay.get("/ready").1,
         relay.get("/api/status").1,
         relay.get("/").1,
-        serde_json::json!(site.log()).to_string(),
+        serde_json::json!(relay.records()).to_string(),
     ];
 
     for report in reports {

@@ -2,7 +2,6 @@
 
 use std::path::PathBuf;
 
-use rusqlite::Connection;
 use serde_json::json;
 
 use super::Site;
@@ -35,7 +34,7 @@ impl Tenant<'_> {
     }
 
     fn path(&self) -> PathBuf {
-        self.site.directory.join(self.file.unwrap())
+        self.site.project.path(self.file.unwrap())
     }
 
     pub(super) fn insert(&self, row: i64) {
@@ -53,15 +52,13 @@ impl Tenant<'_> {
 
     /// Its delivered rows, in the order of their arrival.
     pub(super) fn rows(&self) -> Vec<i64> {
-        let target = Connection::open(self.site.directory.join("target/copy.db")).unwrap();
-        let mut query = target.prepare("SELECT n % 10 FROM t WHERE n / 10 = ? ORDER BY rowid").unwrap();
-        query.query_map([self.id], |row| row.get(0)).unwrap().map(Result::unwrap).collect()
+        let sql = format!("SELECT n % 10 FROM t WHERE n / 10 = {} ORDER BY rowid", self.id);
+        self.site.project.column("target/copy.db", &sql)
     }
 
     /// Its delivered rows, and the length of its audit log, which every operation extends.
     pub(super) fn state(&self) -> (Vec<i64>, i64) {
-        let outbox = Connection::open(self.path()).unwrap();
-        (self.rows(), outbox.query_row("SELECT count(*) FROM litepost_audit", [], |row| row.get(0)).unwrap())
+        (self.rows(), self.site.project.column(self.file.unwrap(), "SELECT count(*) FROM litepost_audit")[0])
     }
 
     /// Pauses `scope` before row 2.
@@ -71,15 +68,14 @@ impl Tenant<'_> {
     }
 
     pub(super) fn replace_with_copy(&self) {
-        let copy = self.site.directory.join("copy");
-        Connection::open(self.path()).unwrap().execute("VACUUM INTO ?", [copy.to_str()]).unwrap();
+        let copy = self.site.project.path("copy");
+        self.site.project.database(self.file.unwrap()).execute("VACUUM INTO ?", [copy.to_str()]).unwrap();
         std::fs::rename(copy, self.path()).unwrap();
     }
 
     /// Delivers `row`, and then overwrites the outbox with its earlier content.
     pub(super) fn restore_after_delivering(&self, row: i64) {
-        let checkpoint =
-            || Connection::open(self.path()).unwrap().execute_batch("PRAGMA wal_checkpoint(TRUNCATE)").unwrap();
+        let checkpoint = || self.site.project.execute(self.file.unwrap(), "PRAGMA wal_checkpoint(TRUNCATE)");
         checkpoint();
         let backup = std::fs::read(self.path()).unwrap();
 
@@ -90,7 +86,7 @@ impl Tenant<'_> {
     }
 
     pub(super) fn delete_event(&self, seq: i64) {
-        let outbox = Connection::open(self.path()).unwrap();
+        let outbox = self.site.project.database(self.file.unwrap());
         outbox.set_db_config(rusqlite::config::DbConfig::SQLITE_DBCONFIG_ENABLE_TRIGGER, false).unwrap();
         outbox.execute("DELETE FROM litepost_outbox WHERE seq = ?", [seq]).unwrap();
     }

@@ -1,23 +1,17 @@
 //! Every surface reports the same health for an outbox in SQLite.
 
 use litepost_testkit::cli::Project;
-use litepost_testkit::until;
 
 use crate::incidents::{Expected, INCIDENTS, Site};
-use crate::support::column;
 
 /// Runs `test` with an outbox in `data/shop.db`.
 fn with_site(project: &Project, test: impl FnOnce(&Site<'_>)) {
     std::fs::create_dir_all(project.path("data")).unwrap();
     project.good(&["migrate", "--create", "--database", "data/shop.db"]);
     let configure = |text: &str| {
-        project.write("litepost.toml", format!("[app.shop]\ndatabase = 'data/shop.db'\n{text}"));
+        project.configure(&format!("[app.shop]\ndatabase = 'data/shop.db'\n{text}"));
     };
-    test(&Site {
-        command: &|arguments| project.command(arguments),
-        configure: &configure,
-        directory: project.folder(),
-    });
+    test(&Site { project, command: &|arguments| project.command(arguments), configure: &configure });
 }
 
 mod system {
@@ -32,11 +26,12 @@ mod system {
         with_site(&project, |site| {
             // Frequent renewals would use up the reserve, and an expired lease is another problem.
             site.prepare("lease = '5m'");
-            let (relay, database) = (site.relay(), disk.join("shop.db"));
+            let mut relay = site.relay();
+            let acked = || project.column::<i64>("data/shop.db", "SELECT acked FROM litepost_cursor");
             site.insert(1);
-            until("the event is delivered", || column(&database, "SELECT acked FROM litepost_cursor") == [1]);
+            relay.until("the event is delivered", |_| acked() == [1]);
             // A reader keeps the relay from reusing the WAL.
-            let reader = rusqlite::Connection::open(&database).unwrap();
+            let reader = project.database("data/shop.db");
             reader.execute_batch("BEGIN; SELECT count(*) FROM litepost_outbox").unwrap();
             std::fs::write(disk.join("filler"), vec![0; 4 << 20]).unwrap_err();
             let full = Expected {
@@ -47,12 +42,12 @@ mod system {
                 alerts: &["LitepostDestinationUnavailable"],
                 logged: Some(("WARN", "full")),
             };
-            site.assert_reports(&relay, &full);
+            site.assert_reports(&mut relay, &full);
 
             std::fs::remove_file(disk.join("filler")).unwrap();
             drop(reader);
             site.insert(2);
-            until("delivery resumes", || column(&database, "SELECT acked FROM litepost_cursor") == [2]);
+            relay.until("delivery resumes", |_| acked() == [2]);
         });
     }
 
@@ -73,7 +68,7 @@ mod system {
             site.insert(2);
             std::fs::rename(project.path("data"), project.path("original")).unwrap();
             std::fs::create_dir(project.path("data")).unwrap();
-            let original = rusqlite::Connection::open(project.path("original/shop.db")).unwrap();
+            let original = project.database("original/shop.db");
             original.execute("VACUUM INTO ?1", [project.path("data/shop.db").to_str()]).unwrap();
             let expected = Expected {
                 condition: "stopped",
@@ -83,7 +78,7 @@ mod system {
                 alerts: &["LitepostStalled"],
                 logged: Some(("ERROR", "copy")),
             };
-            site.assert_reports(&site.relay(), &expected);
+            site.assert_reports(&mut site.relay(), &expected);
         });
     }
 }

@@ -1,9 +1,7 @@
 //! Suggested commands can be pasted, and act only on the file that their problem names.
 
 use litepost_testkit::cli::Project;
-use litepost_testkit::until;
 
-use crate::daemon::Daemon;
 use crate::incidents::Site;
 use crate::incidents::remedies::{REMEDIES, Remedy, paste, suggested};
 use crate::incidents::tenant::Tenant;
@@ -13,8 +11,7 @@ const SINK: &str = "[app.shop.db.copy]\ntype = 'sqlite'\ntables = ['t']\non_dead
 
 /// Registers `shop.copy` in the files `0.db`, `1.db` and so on.
 fn tenants(count: usize) -> Project {
-    let project = Project::new();
-    project.write("litepost.toml", format!("[app.shop]\ndatabase = '*.db'\n{SINK}"));
+    let project = Project::with_config(&format!("[app.shop]\ndatabase = '*.db'\n{SINK}"));
     for index in 0..count {
         project.good(&["migrate", "--database", &format!("{index}.db")]);
     }
@@ -50,11 +47,11 @@ fn only_the_same_pause_of_all_files_has_one_command() {
 #[test]
 fn the_skip_of_a_stuck_row_leaves_it_pending_at_another_destination() {
     let project = tenants(2);
-    let copy = rusqlite::Connection::open(project.path("copy.sqlite")).unwrap();
+    let copy = project.database("copy.sqlite");
     copy.execute_batch("CREATE TABLE t (n CHECK (n)); INSERT INTO t VALUES (1)").unwrap();
     let retrying = SINK.replace("max_attempts = 1", "max_attempts = 100");
     let other = "[app.shop.sink.log]\ntype = 'stdout'\ntopics = ['t']";
-    project.write("litepost.toml", format!("[app.shop]\ndatabase = '*.db'\n{retrying}{other}"));
+    project.configure(&format!("[app.shop]\ndatabase = '*.db'\n{retrying}{other}"));
     project.good(&["run", "--until-idle"]);
     project.good(&["pause", "shop.log"]);
     enqueue(&project, "1.db", "UPDATE t SET n = 0");
@@ -62,9 +59,7 @@ fn the_skip_of_a_stuck_row_leaves_it_pending_at_another_destination() {
 
     let status = project.good(&["status"]);
     assert!(status.contains("has 1 blocked key; in 1.db, topic t is blocked"), "{status}");
-    let site =
-        Site { command: &|arguments| project.command(arguments), configure: &|_| {}, directory: project.folder() };
-    paste(&site, suggested(&status, "skip"));
+    paste(&project, suggested(&status, "skip"));
 
     project.good(&["resume", "shop.log"]);
     assert!(project.litepost(&["run", "--until-idle"]).stdout.contains("UPDATE t"));
@@ -94,10 +89,7 @@ fn only_a_row_without_a_key_makes_its_table_stuck() {
 #[test]
 fn reports_of_a_held_table_name_its_file_and_blame_no_row() {
     let project = tenants(2);
-    rusqlite::Connection::open(project.path("copy.sqlite"))
-        .unwrap()
-        .execute_batch("CREATE TABLE t (n CHECK (n))")
-        .unwrap();
+    project.execute("copy.sqlite", "CREATE TABLE t (n CHECK (n))");
     enqueue(&project, "1.db", "INSERT INTO t VALUES (0)");
     enqueue(&project, "1.db", "INSERT INTO t VALUES (1)");
     project.bad(1, &["run", "--until-idle"]);
@@ -126,7 +118,7 @@ fn the_dashboard_ranks_an_outage_above_a_dead_letter() {
         r#"<ul class="problems"><li class="notice bad"><div><strong>shop.missing: the destination is unavailable"#;
     let dead_letter = r#"<li class="notice warn"><div><strong>shop.copy: the destination has 1 dead letter"#;
     let mut relay = project.relay();
-    until("the outage is listed first", || {
+    relay.until("the outage is listed first", |relay| {
         let (_, page) = relay.get("/");
         page.contains(outage) && page.contains(dead_letter)
     });
@@ -139,16 +131,15 @@ fn drain_reports_a_file_that_awaits_its_turn() {
     let drain = || project.bad(1, &["drain", "shop.copy", "--timeout", "0.01"]);
     assert!(drain().contains("no relay delivers"));
 
-    let writer = rusqlite::Connection::open(project.path("1.db")).unwrap();
+    let writer = project.database("1.db");
     writer.execute_batch("BEGIN IMMEDIATE").unwrap();
-    let _relay = Daemon::start(&project, &["--admin", "127.0.0.1:0"], &[], None);
-    until("drain names the file", || drain().contains("1.db: shop.copy waits for its turn"));
+    let mut relay = project.relay();
+    relay.until("drain names the file", |_| drain().contains("1.db: shop.copy waits for its turn"));
 }
 
 #[test]
 fn the_summary_of_a_db_dir_names_each_file() {
-    let project = Project::new();
-    project.write("litepost.toml", format!("[app.shop]\ndb_dir = 'data'\n{SINK}"));
+    let project = Project::with_config(&format!("[app.shop]\ndb_dir = 'data'\n{SINK}"));
     project.good(&["enqueue", "--topic", "t", "--type", "sql", "--payload", r#"{"sql": "DELETE FROM t"}"#]);
     let answer = project.litepost(&["run", "--until-idle"]);
     assert!(answer.says("data/t.db: shop.copy: 0 delivered"), "{answer:?}");
@@ -157,11 +148,9 @@ fn the_summary_of_a_db_dir_names_each_file() {
 #[test]
 fn a_removed_destination_is_forgotten_in_all_files() {
     let project = tenants(2);
-    project.write("litepost.toml", "[app.shop]\ndatabase = '*.db'\n[app.shop.sink.log]\ntype = 'stdout'\n");
-    let site =
-        Site { command: &|arguments| project.command(arguments), configure: &|_| {}, directory: project.folder() };
+    project.configure("[app.shop]\ndatabase = '*.db'\n[app.shop.sink.log]\ntype = 'stdout'\n");
 
-    paste(&site, suggested(&project.good(&["status"]), "forget"));
+    paste(&project, suggested(&project.good(&["status"]), "forget"));
     assert!(!project.good(&["status"]).contains("shop.copy"));
 }
 
@@ -187,7 +176,7 @@ mod system {
             }
             command
         };
-        let site = Site { command: &command, configure: &configure, directory: project.folder() };
+        let site = Site { project: &project, command: &command, configure: &configure };
 
         let mut tenants =
             files.iter().zip(1..).map(|(&(file, table), id)| Tenant { site: &site, file: Some(file), table, id });

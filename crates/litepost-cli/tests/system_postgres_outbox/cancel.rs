@@ -16,16 +16,16 @@ const CANCEL: &str = "INSERT INTO litepost_relay_cancel";
 /// An application and its outbox.
 struct App {
     shop: Shop,
-    /// The schema on the server, which is the outbox unless `shop.url` names a file.
+    /// The schema on the server, which is the outbox unless the URL of `shop` names a file.
     postgres_url: String,
 }
 
 impl App {
     fn new(is_sqlite: bool, config: &str) -> Self {
         let mut shop = Shop::on(Postgres::start_with(&["fsync=off"]), config);
-        let postgres_url = shop.url.clone();
+        let postgres_url = shop.url().to_owned();
         if is_sqlite {
-            shop.url = "shop.db".into();
+            shop.set_url("shop.db");
         }
         shop.good(&["migrate"]);
         Self { shop, postgres_url }
@@ -33,13 +33,13 @@ impl App {
 
     /// Runs `sql` in a transaction, and `meanwhile` before its commit. Returns the rows.
     fn transaction(&self, sql: &str, meanwhile: impl FnOnce()) -> String {
-        let (program, options, begin) = if self.shop.url == self.postgres_url {
+        let (program, options, begin) = if self.shop.url() == self.postgres_url {
             ("psql", ["-XAtq", "--set=ON_ERROR_STOP=1", "--dbname"], "BEGIN")
         } else {
             ("sqlite3", ["-bail", "-cmd", ".timeout 60000"], "BEGIN IMMEDIATE")
         };
         let mut shell = Command::new(program);
-        shell.args(options).arg(&self.shop.url).current_dir(self.shop.path(""));
+        shell.args(options).arg(self.shop.url()).current_dir(self.shop.folder());
         let mut shell = shell.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         let mut input = shell.stdin.take().unwrap();
         writeln!(input, "{begin}; {sql}; SELECT 'end';").unwrap();
@@ -137,12 +137,12 @@ fn a_cancellation_and_an_older_relay_exclude_each_other(is_sqlite: bool) {
     app.sql(&schedule("a", 1, LATER));
     let (program, option) = if is_sqlite { ("sqlite3", "-cmd") } else { ("psql", "--command") };
     let mut shell = Command::new(program);
-    let refused = shell.args([option, ACQUIRE, &app.shop.url]).current_dir(app.shop.path("")).output().unwrap();
+    let refused = shell.args([option, ACQUIRE, app.shop.url()]).current_dir(app.shop.folder()).output().unwrap();
     assert!(String::from_utf8_lossy(&refused.stderr).contains("this relay is older than the database"));
 
     // It took the lane before the migration.
     app.sql(r#"UPDATE litepost_cursor SET holder = '{"version":"0.1.0"}'; UPDATE litepost_cursor SET owner = 'old', lease_ms = 1"#);
-    assert!(app.shop.bad(&["cancel", "a"]).contains("an older relay holds a lane"));
+    assert!(app.shop.bad(2, &["cancel", "a"]).contains("an older relay holds a lane"));
     app.shop.litepost(&["run", "--until-idle"]);
     assert!(app.cancel("a"));
 }
@@ -165,12 +165,12 @@ fn rescheduling_cancels_only_the_old_event(is_sqlite: bool) {
 
 fn a_cancellation_that_commits_after_the_due_time_keeps_its_promise(is_sqlite: bool) {
     let app = App::new(is_sqlite, FILE);
-    let _relay = app.shop.relay("relay");
+    let mut relay = app.shop.relay();
     let due = now() + 4_000;
     app.sql(&[schedule("a", 1, due), schedule("b", 2, due)].join(";"));
-    until("both are scheduled", || app.sql("SELECT count(*) FROM litepost_blocked") == "2" || now() > due);
+    relay.until("both are scheduled", |_| app.sql("SELECT count(*) FROM litepost_blocked") == "2" || now() > due);
     let cancelled = app.transaction(&by_id("a"), || until("both are overdue", || now() > due + 1_000));
-    until("nothing is pending", || app.sql("SELECT count(*) FROM litepost_blocked") == "0");
+    relay.until("nothing is pending", |_| app.sql("SELECT count(*) FROM litepost_blocked") == "0");
     // On a slow machine the cancellation may come too late, and must then say so.
     assert_eq!(app.payloads(), if cancelled == "1" { json!([2]) } else { json!([1, 2]) });
     assert!(!app.cancel("b"));
@@ -187,8 +187,8 @@ fn an_event_that_is_set_aside_is_cancelled_counted_and_pruned(is_sqlite: bool) {
     assert_eq!(app.shop.status("file")["pending"], 1, "before any relay has noticed");
     assert_eq!([app.states("a"), app.states("c")], [json!(["cancelled"]), json!(["blocked"])]);
     app.shop.good(&["verify"]);
-    let relay = app.shop.relay("relay");
-    until("the relay has settled them", || app.sql("SELECT count(*) FROM litepost_blocked") == "1");
+    let mut relay = app.shop.relay();
+    relay.until("the relay has settled them", |_| app.sql("SELECT count(*) FROM litepost_blocked") == "1");
     drop(relay);
     app.shop.good(&["prune", "--now"]);
     assert_eq!(app.sql("SELECT count(*) FROM litepost_relay_cancelled; SELECT id FROM litepost_aside"), "0 c");
@@ -203,7 +203,7 @@ fn neither_a_rewind_nor_a_new_destination_delivers_it(is_sqlite: bool) {
     until("both are due", || now() > due);
     app.shop.good(&["run", "--until-idle"]);
     app.shop.good(&["rewind", "shop.file", "--to", "1"]);
-    app.shop.configure(&format!("{FILE}{}", FILE.replace("sink.file", "sink.new").replace("events.", "new.")));
+    app.shop.configure_app(&format!("{FILE}{}", FILE.replace("sink.file", "sink.new").replace("events.", "new.")));
     app.shop.good(&["run", "--until-idle"]);
     assert_eq!(app.shop.status("new")["delivered"], if cancelled == "1" { 1 } else { 2 });
     if cancelled == "1" {
@@ -221,7 +221,7 @@ fn a_cancelled_unrouted_event_is_not_delivered_later(is_sqlite: bool) {
     assert_eq!(unrouted(), 2);
     assert!(app.cancel("a"));
     assert_eq!(unrouted(), 1);
-    app.shop.configure(FILE);
+    app.shop.configure_app(FILE);
     app.shop.good(&["run", "--until-idle"]);
     assert_eq!((app.payloads(), app.sql("SELECT count(*) FROM litepost_blocked")), (json!([0]), "0".into()));
     app.shop.good(&["verify"]);
@@ -233,8 +233,8 @@ fn a_skip_leaves_it_cancellable_and_a_replay_does_not(is_sqlite: bool) {
     app.shop.good(&["run", "--until-idle"]);
     assert!(app.cancel("c"));
     app.shop.good(&["skip", "shop.file", "1", "2", "3"]);
-    let _relay = app.shop.relay("relay");
-    until("nothing is pending", || app.sql("SELECT count(*) FROM litepost_blocked") == "0");
+    let mut relay = app.shop.relay();
+    relay.until("nothing is pending", |_| app.sql("SELECT count(*) FROM litepost_blocked") == "0");
     assert_eq!(app.sql("SELECT id FROM litepost_dead ORDER BY dead_id"), "a b");
     app.shop.good(&["dead", "replay", "1"]);
     assert_eq!([app.cancel("a"), app.cancel("b")], [false, true]);
@@ -246,15 +246,15 @@ fn operators_cancel_by_command_and_over_http(is_sqlite: bool) {
     let shop = &app.shop;
     assert!(shop.good(&["cancel", "a", "--dry-run"]).contains("would cancel"));
     assert_eq!(shop.json(&["cancel", "a", "--reason", "withdrawn"])["cancelled"], true);
-    assert!(shop.bad(&["cancel", "a"]).contains("nothing was cancelled"));
-    assert!(shop.bad(&["cancel", ""]).contains("either an id, or a topic and a dedup_key"));
+    assert!(shop.bad(1, &["cancel", "a"]).contains("nothing was cancelled"));
+    assert!(shop.bad(1, &["cancel", ""]).contains("either an id, or a topic and a dedup_key"));
     shop.good(&["cancel", "--topic", "mail", "--dedup-key", "b"]);
     assert_eq!(shop.good(&["audit"]).matches("cancel").count(), 2);
 
-    let relay = shop.relay("relay");
-    until("c is listed", || relay.get("/api/scheduled").1.contains(r#""id":"c""#));
+    let mut relay = shop.relay();
+    relay.until("c is listed", |relay| relay.get("/api/scheduled").1.contains(r#""id":"c""#));
     assert!(relay.get("/scheduled").1.contains("/act/outbox/cancel"));
-    let cancel = |body| relay.request("POST", "/api/outbox/cancel", body);
+    let mut cancel = |body| relay.request("POST", "/api/outbox/cancel", body);
     assert!(cancel(r#"{"topic": "mail"}"#).1.contains("either an id"));
     for expected in [true, false] {
         assert_eq!(serde_json::from_str::<Value>(&cancel(r#"{"id": "c"}"#).1).unwrap()["cancelled"], expected);
@@ -270,9 +270,9 @@ fn cancellations_move_to_postgres() {
     app.sql(&[schedule("a", 1, LATER), by_id("a"), schedule("b", 2, LATER)].join(";"));
     app.shop.good(&["replicate", "shop.db", &app.postgres_url, "--until-idle"]);
     app.shop.good(&["replicate", "shop.db", &app.postgres_url, "--cutover"]);
-    let old = rusqlite::Connection::open(app.shop.path("shop.db")).unwrap();
+    let old = app.shop.database("shop.db");
     assert!(old.execute_batch(&by_id("b")).unwrap_err().to_string().contains("has moved to PostgreSQL"));
-    app.shop.url.clone_from(&app.postgres_url);
+    app.shop.set_url(&app.postgres_url);
     assert_eq!([app.cancel("a"), app.cancel("b")], [false, true]);
     app.sql(&schedule("a", 3, 1_000_000_000));
     app.shop.good(&["run", "--until-idle"]);

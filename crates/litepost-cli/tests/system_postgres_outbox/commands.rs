@@ -1,8 +1,5 @@
 //! The commands other than `run`.
 
-use std::io::{BufRead as _, BufReader};
-use std::process::Stdio;
-
 use litepost_testkit::servers::Postgres;
 use serde_json::{Value, json};
 
@@ -18,11 +15,11 @@ fn setup_commands_follow_the_state_of_the_schema() {
     let shop = Shop::on(Postgres::start_with(&["fsync=off"]), FILE);
     assert!(shop.good(&["check"]).contains("not checked without --connect"));
     for command in [&["check", "--connect"][..], &["status"], &["doctor"], &["preflight"], &["run", "--until-idle"]] {
-        let refusal = shop.bad(command);
+        let refusal = shop.output(1, command);
         assert!(refusal.contains("litepost migrate") && !refusal.contains("FILE"), "{command:?}: {refusal}");
     }
 
-    let done = &shop.json(&["migrate", "--database", &shop.url, "--max-pending", "7"])["databases"][0];
+    let done = &shop.json(&["migrate", "--database", shop.url(), "--max-pending", "7"])["databases"][0];
     assert_eq!(
         [&done["database"], &done["from"], &done["max_pending"]],
         [&json!(shop.name()), &Value::Null, &json!(7)]
@@ -30,7 +27,7 @@ fn setup_commands_follow_the_state_of_the_schema() {
     assert!(shop.good(&["migrate"]).contains("already up to date"));
     assert!(shop.good(&["check", "--connect"]).contains("creates the cursor of shop.file"));
     shop.good(&["preflight"]);
-    let doctor: Value = serde_json::from_str(&shop.bad(&["doctor", "--json"])).unwrap();
+    let doctor: Value = serde_json::from_str(&shop.output(1, &["doctor", "--json"])).unwrap();
     let checks = doctor["checks"].as_array().unwrap();
     let level = |name: &str| &checks.iter().find(|check| check["check"] == name).unwrap()["level"];
     assert_eq!(["old_transaction", "intake_bloat", "fsync"].map(level), ["fine", "fine", "warning"]);
@@ -41,8 +38,9 @@ fn setup_commands_follow_the_state_of_the_schema() {
     let migrated = shop.good(&["migrate", "--database", &url]);
     assert!(migrated.contains("/postgres?search_path=\"printed\": already up to date"), "{migrated}");
 
-    shop.good(&["init", "new", "--database", &shop.url, "--systemd"]);
-    assert!(!std::fs::read_to_string(shop.path("new/litepost.service")).unwrap().contains("postgres:"));
+    shop.good(&["init", "new", "--database", shop.url(), "--systemd"]);
+    let unit = shop.read("new/litepost.service");
+    assert!(unit.contains("ExecStart=") && !unit.contains("postgres:"), "{unit}");
     assert!(shop.good(&["check", "--connect", "--config", "new/litepost.toml"]).contains("postgres.audit"));
 }
 
@@ -63,7 +61,7 @@ fn events_in_the_intake_are_pending_without_a_relay() {
     assert_eq!(shop.status("file")["pending"], 0);
 
     shop.enqueue(1..=1);
-    assert!(shop.bad(&["drain", "shop.file", "--timeout", "0.1"]).contains("is at event 6 of 7"));
+    assert!(shop.output(1, &["drain", "shop.file", "--timeout", "0.1"]).contains("is at event 6 of 7"));
 }
 
 #[test]
@@ -74,10 +72,10 @@ fn enqueue_tail_and_where_work_without_a_relay() {
 
     let line =
         |version: i64| json!({ "topic": "orders", "key": "k", "payload": version, "version": version }).to_string();
-    shop.write("lines.jsonl", &[line(1), line(2), line(2), line(3)].join("\n"));
-    let atomic = shop.bad(&["enqueue", "--jsonl", "lines.jsonl", "--atomic"]);
+    shop.write("lines.jsonl", [line(1), line(2), line(2), line(3)].join("\n"));
+    let atomic = shop.bad(1, &["enqueue", "--jsonl", "lines.jsonl", "--atomic"]);
     assert!(atomic.contains("line 3") && atomic.contains("nothing was written"), "{atomic}");
-    let lenient = shop.bad(&["enqueue", "--jsonl", "lines.jsonl", "--continue-on-error"]);
+    let lenient = shop.output(1, &["enqueue", "--jsonl", "lines.jsonl", "--continue-on-error"]);
     assert!(lenient.contains("3 events written, 1 bad line skipped"), "{lenient}");
 
     let events = tail(&shop, &["-n", "all"]);
@@ -85,13 +83,11 @@ fn enqueue_tail_and_where_work_without_a_relay() {
     assert_eq!(each(&events, "dedup_key"), json!(["d", null, null, null]));
     assert_eq!(each(&tail(&shop, &["-n", "2"]), "seq"), json!([3, 4]));
 
-    let mut follower = shop.command(&["tail", "--follow", "-n", "1"]).stdout(Stdio::piped()).spawn().unwrap();
-    let mut lines = BufReader::new(follower.stdout.take().unwrap()).lines();
-    lines.next().unwrap().unwrap();
+    let mut follower = shop.project.start(&["tail", "--follow", "-n", "1"]);
+    follower.until("the last event is printed", |follower| follower.log().ends_with('\n'));
     shop.enqueue(77..=77);
-    let line = lines.next().unwrap().unwrap();
-    follower.kill().unwrap();
-    follower.wait().unwrap();
+    follower.until("the new event is printed", |follower| follower.log().matches('\n').count() >= 2);
+    let line = follower.log().lines().nth(1).unwrap().to_owned();
     assert!(line.ends_with("key=7  Created  77"), "{line}");
 }
 
@@ -128,7 +124,7 @@ fn operators_pause_skip_rewind_fast_forward_prune_and_forget() {
 
     assert_eq!(shop.json(&["prune", "--now"])["databases"][0]["pruned"], 6);
     shop.good(&["verify"]);
-    shop.configure(&FILE.replace("sink.file", "sink.other"));
+    shop.configure_app(&FILE.replace("sink.file", "sink.other"));
     shop.good(&["dead", "discard", "--all"]);
     shop.good(&["forget", "shop.file"]);
     let audit = shop.json(&["audit"]);
@@ -140,8 +136,9 @@ fn operators_pause_skip_rewind_fast_forward_prune_and_forget() {
 
 #[test]
 fn what_needs_sqlite_says_so() {
+    const SQLITE_ONLY: &str = "\"SQLite only\" in docs/write-events/outbox-in-postgresql.md";
     let shop = Shop::start(FILE);
-    let url = shop.url.as_str();
+    let url = shop.url();
     for command in [
         &["backup", "--database", url, "copy.db"][..],
         &["restore", "copy.db", "--database", url],
@@ -153,17 +150,14 @@ fn what_needs_sqlite_says_so() {
         &["where", "--namespace", "orders", "--seq", "1"],
         &["skip", "--namespace", "orders", "--seq", "1"],
     ] {
-        let refusal = shop.bad(command);
-        assert!(
-            refusal.contains("\"SQLite only\" in docs/write-events/outbox-in-postgresql.md"),
-            "{command:?}: {refusal}"
-        );
+        let refusal = shop.litepost(command);
+        assert!(matches!(refusal.code, 1 | 2) && refusal.says(SQLITE_ONLY), "{command:?}: {refusal:#?}");
     }
 
-    shop.configure("[app.shop.db.old]\nwriter_class = 'a:B'\ntables = ['t']\ndedupe = 'outbox_seq'\n");
-    assert!(shop.bad(&["check"]).contains("outbox_seq with a writer_class needs an outbox in SQLite"));
-    shop.configure(&format!("{FILE}[app.again]\ndatabase = '{}'\n", url.replace("postgres:", "postgresql:")));
-    assert!(shop.bad(&["check"]).contains("app.shop and app.again use the same outbox location"));
+    shop.configure_app("[app.shop.db.old]\nwriter_class = 'a:B'\ntables = ['t']\ndedupe = 'outbox_seq'\n");
+    assert!(shop.bad(1, &["check"]).contains("outbox_seq with a writer_class needs an outbox in SQLite"));
+    shop.configure_app(&format!("{FILE}[app.again]\ndatabase = '{}'\n", url.replace("postgres:", "postgresql:")));
+    assert!(shop.bad(1, &["check"]).contains("app.shop and app.again use the same outbox location"));
 }
 
 #[test]
@@ -173,8 +167,8 @@ fn summaries_name_lanes_and_do_not_speak_of_files() {
     assert!(summary.contains("shop.all lane 0: 0 delivered") && summary.contains("shop.all lane 1: 0"), "{summary}");
     let status = shop.good(&["status"]);
     assert!(status.contains("SIZE") && !status.contains("WAL"), "{status}");
-    shop.url = shop.url.replace("shop:", "shop:wrong");
-    assert!(!shop.bad(&["migrate"]).contains("no outbox file"));
+    shop.set_url(shop.url().replace("shop:", "shop:wrong"));
+    assert!(!shop.output(1, &["migrate"]).contains("no outbox file"));
 }
 
 #[test]
@@ -182,7 +176,7 @@ fn forget_counts_the_events_that_are_still_in_the_intake() {
     let shop = Shop::start(FILE);
     shop.good(&["run", "--until-idle"]);
     shop.enqueue(1..=20);
-    shop.configure(&FILE.replace("sink.file", "sink.other"));
+    shop.configure_app(&FILE.replace("sink.file", "sink.other"));
 
     assert_eq!(shop.json(&["forget", "shop.file", "--dry-run"])["forgotten"][0]["events"], 20);
 }
@@ -190,11 +184,11 @@ fn forget_counts_the_events_that_are_still_in_the_intake() {
 #[test]
 fn a_url_on_the_command_line_keeps_its_password_and_gets_the_configured_retention() {
     let shop = Shop::start(FILE);
-    shop.configure(&format!("retain = '1d'\n{FILE}"));
+    shop.configure_app(&format!("retain = '1d'\n{FILE}"));
     shop.enqueue(1..=3);
     shop.good(&["run", "--until-idle"]);
 
-    let outdated_url = shop.url.replace(crate::support::PASSWORD, "outdated");
-    shop.write("litepost.toml", &format!("[app.shop]\ndatabase = '{outdated_url}'\nretain = '1d'\n{FILE}"));
-    assert_eq!(shop.json(&["prune", "--database", &shop.url])["databases"][0]["pruned"], 0);
+    let outdated_url = shop.url().replace(crate::support::PASSWORD, "outdated");
+    shop.configure(&format!("[app.shop]\ndatabase = '{outdated_url}'\nretain = '1d'\n{FILE}"));
+    assert_eq!(shop.json(&["prune", "--database", shop.url()])["databases"][0]["pruned"], 0);
 }

@@ -1,7 +1,6 @@
 //! Destinations and the features of events.
 
 use litepost_testkit::http::{HttpServer, Reply};
-use litepost_testkit::until;
 use serde_json::json;
 
 use crate::support::{FILE, Shop, each, enqueue_statements, warehouse};
@@ -17,7 +16,7 @@ fn hook(server: &HttpServer) -> String {
 fn until_idle_delivers_everything_to_a_ledger_a_webhook_and_a_file() {
     let (shop, receiver) = (Shop::start(""), HttpServer::start());
     shop.server.psql("CREATE TABLE stock (n bigint)");
-    shop.configure(&[FILE, &hook(&receiver), &warehouse(&shop, "copy", "'stock'")].concat());
+    shop.configure_app(&[FILE, &hook(&receiver), &warehouse(&shop, "copy", "'stock'")].concat());
 
     // More than one batch of the sequencer.
     enqueue_statements(&shop, "stock", 1..=4_500);
@@ -54,7 +53,7 @@ fn until_idle_fails_if_the_intake_cannot_be_sequenced() {
     let shop = Shop::start(FILE);
     shop.enqueue(1..=3);
     shop.sql("REVOKE EXECUTE ON FUNCTION litepost_move FROM PUBLIC, shop");
-    let failure = shop.bad(&["run", "--until-idle"]);
+    let failure = shop.bad(1, &["run", "--until-idle"]);
     assert!(failure.contains("permission denied for function litepost_move"), "{failure}");
 }
 
@@ -62,7 +61,7 @@ fn until_idle_fails_if_the_intake_cannot_be_sequenced() {
 fn the_ledger_skips_what_a_lost_settlement_sends_again() {
     let shop = Shop::start("");
     shop.server.psql("CREATE TABLE stock (n bigint)");
-    shop.configure(&format!("retain = '1d'\n{}", warehouse(&shop, "copy", "'stock'")));
+    shop.configure_app(&format!("retain = '1d'\n{}", warehouse(&shop, "copy", "'stock'")));
     enqueue_statements(&shop, "stock", 1..=5);
     shop.good(&["run", "--until-idle"]);
 
@@ -78,7 +77,7 @@ fn a_renamed_destination_and_a_moved_table_are_not_applied_again() {
     shop.server.psql("CREATE TABLE stock (n bigint); CREATE TABLE prices (n bigint)");
     let configure = |targets: &[(&str, &str)]| {
         let targets: String = targets.iter().map(|(name, tables)| warehouse(&shop, name, tables)).collect();
-        shop.configure(&format!("retain = '1d'\n{targets}"));
+        shop.configure_app(&format!("retain = '1d'\n{targets}"));
     };
     configure(&[("old", "'stock', 'prices'")]);
     enqueue_statements(&shop, "stock", 1..=3);
@@ -86,8 +85,8 @@ fn a_renamed_destination_and_a_moved_table_are_not_applied_again() {
     shop.good(&["run", "--until-idle"]);
 
     configure(&[("new", "'stock', 'prices'")]);
-    assert!(shop.bad(&["check", "--connect"]).contains("litepost rename shop.old shop.new"));
-    assert!(shop.bad(&["forget", "shop.old"]).contains("would reapply statements"));
+    assert!(shop.output(1, &["check", "--connect"]).contains("litepost rename shop.old shop.new"));
+    assert!(shop.bad(1, &["forget", "shop.old"]).contains("would reapply statements"));
     shop.good(&["rename", "shop.old", "shop.new"]);
     shop.good(&["run", "--until-idle"]);
 
@@ -113,11 +112,12 @@ fn events_are_scheduled_expired_deduplicated_and_versioned() {
     assert_eq!(enqueue("twice", &["--dedup-key", "d"]), json!({ "duplicate": true }));
     assert_eq!(enqueue("v", &["--aggregate-version", "4"])["version"], 4);
     assert_eq!(enqueue("v", &["--aggregate-version", "next"])["version"], 5);
-    let stale = shop.bad(&["enqueue", "--topic", "orders", "--key", "v", "--payload", "1", "--aggregate-version", "5"]);
+    let stale =
+        shop.bad(1, &["enqueue", "--topic", "orders", "--key", "v", "--payload", "1", "--aggregate-version", "5"]);
     assert!(stale.contains("version"), "{stale}");
 
-    let _relay = shop.relay("relay");
-    until("the due events are delivered", || shop.status("file")["delivered"] == 4);
+    let mut relay = shop.relay();
+    relay.until("the due events are delivered", |_| shop.status("file")["delivered"] == 4);
     let mut keys = each(&shop.delivered(), "key");
     keys.as_array_mut().unwrap().sort_by_key(ToString::to_string);
     assert_eq!(keys, json!(["once", "soon", "v", "v"]));
@@ -168,7 +168,7 @@ fn dead_letters_are_listed_replayed_edited_and_discarded() {
 #[test]
 fn where_and_body_select_and_replace_events() {
     let (shop, receiver) = (Shop::start(""), HttpServer::start());
-    shop.configure(&format!(
+    shop.configure_app(&format!(
         "retain = '1d'\n{}where = \"payload ->> 'n' > 1\"\nbody = 'upper(key)'\n",
         hook(&receiver)
     ));

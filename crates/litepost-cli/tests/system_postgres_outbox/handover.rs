@@ -4,7 +4,7 @@ mod extended {
     use std::time::Duration;
 
     use litepost_testkit::proxy::Proxy;
-    use litepost_testkit::{until, until_transient};
+    use litepost_testkit::until_transient;
 
     use crate::support::Shop;
 
@@ -32,23 +32,22 @@ def run(event):
     }
 
     fn pause_during_job(job_ends_after: Duration) {
-        let shop = Shop::start(SINK);
+        let mut shop = Shop::start(SINK);
         shop.write("jobs.py", JOB);
         shop.sql("INSERT INTO litepost_outbox (topic, key, payload) VALUES ('t', 'k', '1'), ('t', 'k', '2')");
-        let calls = || std::fs::read_to_string(shop.path("calls")).unwrap_or_default().len();
-        let relay = shop.relay("relay");
-        until("the first job starts", || calls() == 1);
+        let mut relay = shop.relay();
+        relay.until("the first job starts", |_| shop.read("calls").len() == 1);
 
         let network = Proxy::start(shop.server.port());
         network.delay_replies(200);
-        let distant_url = shop.url.replace(&format!(":{}/", shop.server.port()), &format!(":{}/", network.port()));
-        let mut pause = shop.command(&["pause", "shop.jobs"]).env("DATABASE_URL", distant_url).spawn().unwrap();
+        shop.set_url(shop.url().replace(&format!(":{}/", shop.server.port()), &format!(":{}/", network.port())));
+        let mut pause = shop.project.start(&["pause", "shop.jobs"]);
 
         until_transient("the relay sees the request", || relay.log().contains("handover requested"));
         std::thread::sleep(job_ends_after);
         shop.write("finish", "");
 
-        assert!(pause.wait().unwrap().success(), "{job_ends_after:?}");
-        assert_eq!(calls(), 1, "{job_ends_after:?}: a job started while the command waited");
+        assert!(pause.wait().success(), "{job_ends_after:?}");
+        assert_eq!(shop.read("calls").len(), 1, "{job_ends_after:?}: a job started while the command waited");
     }
 }

@@ -9,8 +9,9 @@ use crate::support::{FILE, Shop};
 fn every_surface_reports_each_incident() {
     for incident in &INCIDENTS {
         let shop = Shop::start(FILE);
-        let (command, configure) = (|arguments: &[&str]| shop.command(arguments), |text: &str| shop.configure(text));
-        incident.check(&Site { command: &command, configure: &configure, directory: &shop.path("") });
+        let (command, configure) =
+            (|arguments: &[&str]| shop.command(arguments), |text: &str| shop.configure_app(text));
+        incident.check(&Site { project: &shop.project, command: &command, configure: &configure });
     }
 }
 
@@ -18,8 +19,8 @@ fn every_surface_reports_each_incident() {
 fn each_remedy_works() {
     let shop = Shop::start(FILE);
     let command = |arguments: &[&str]| shop.command(arguments);
-    let configure = |text: &str| shop.configure(&format!("retain = '1h'\n{text}"));
-    let site = Site { command: &command, configure: &configure, directory: &shop.path("") };
+    let configure = |text: &str| shop.configure_app(&format!("retain = '1h'\n{text}"));
+    let site = Site { project: &shop.project, command: &command, configure: &configure };
 
     for remedy in REMEDIES.iter().filter(|remedy| !remedy.needs_file) {
         remedy.check(&Tenant { site: &site, file: None, table: "t", id: 1 }, None);

@@ -101,7 +101,7 @@ impl World<'_> {
         let Case { ordering, lanes, priority, dedupe, prunes, .. } = self.case;
         let retain = if *prunes { "0s" } else { "1h" };
         let priority = if priority.is_empty() { String::new() } else { format!("priority = {priority:?}") };
-        self.shop.configure(&format!(
+        self.shop.configure_app(&format!(
             "retain = '{retain}'\n{FILE}[app.shop.db.copy]\ntype = 'sqlite'\ntables = {tables:?}\nordering = '{ordering}'\n\
              lanes = {lanes}\n{priority}\ndedupe = '{dedupe}'\non_dead = 'hold'\nretry = {{ max_attempts = 1 }}\n\
              connection = {{ path = 'copy.db' }}\n"
@@ -150,8 +150,7 @@ impl World<'_> {
     }
 
     fn applied(&self) -> Vec<i64> {
-        let mut rows = self.target.prepare("SELECT n FROM applied ORDER BY at").unwrap();
-        rows.query_map([], |row| row.get(0)).unwrap().map(Result::unwrap).collect()
+        self.shop.column("copy.db", "SELECT n FROM applied ORDER BY at")
     }
 
     fn add_earlier(&mut self, cause: Cause) {
@@ -281,7 +280,7 @@ fn run_seeds(first: u64, count: u64, reset: impl Fn(&mut Shop, u64)) {
             let _ = std::fs::remove_file(shop.path(name));
         }
         reset(&mut shop, seed);
-        let target = Connection::open(shop.path("copy.db")).unwrap();
+        let target = shop.database("copy.db");
         let tables = "CREATE TABLE applied (at INTEGER PRIMARY KEY, n INTEGER); CREATE TABLE bad (n INTEGER);
             CREATE TRIGGER reject BEFORE INSERT ON applied WHEN new.n IN bad BEGIN SELECT raise(ABORT, 'rejected'); END";
         target.execute_batch(tables).unwrap();
@@ -294,7 +293,7 @@ fn empty_postgres(shop: &mut Shop, _seed: u64) {
 }
 
 fn empty_sqlite(shop: &mut Shop, seed: u64) {
-    shop.url = format!("shop-{seed}.db");
+    shop.set_url(format!("shop-{seed}.db"));
 }
 
 #[test]
@@ -321,7 +320,7 @@ mod extended {
 fn an_event_that_is_sequenced_during_an_edit_follows_the_edited_one() {
     let shop = Shop::start("");
     shop.server.psql("CREATE TABLE stock (id serial, n bigint CHECK (n <> 1))");
-    shop.configure(&format!("on_dead = 'hold'\nmax_attempts = 1\n{}", warehouse(&shop, "copy", "'stock'")));
+    shop.configure_app(&format!("on_dead = 'hold'\nmax_attempts = 1\n{}", warehouse(&shop, "copy", "'stock'")));
     // These three have the same key.
     enqueue_statements(&shop, "stock", 1..=1);
     enqueue_statements(&shop, "stock", 11..=11);
@@ -331,7 +330,7 @@ fn an_event_that_is_sequenced_during_an_edit_follows_the_edited_one() {
     let sessions =
         |condition: &str| shop.server.psql(&format!("SELECT count(*) FROM pg_stat_activity WHERE {condition}"));
     let mut psql = Command::new("psql");
-    psql.args(["-XAtq", "--set=ON_ERROR_STOP=1", "--dbname", &shop.url]).stdin(Stdio::piped()).stdout(Stdio::null());
+    psql.args(["-XAtq", "--set=ON_ERROR_STOP=1", "--dbname", shop.url()]).stdin(Stdio::piped()).stdout(Stdio::null());
     let mut sequencer = psql.spawn().unwrap();
     let mut input = sequencer.stdin.take().unwrap();
     writeln!(input, "BEGIN; SELECT litepost_move(10, 1000000);").unwrap();
@@ -340,11 +339,11 @@ fn an_event_that_is_sequenced_during_an_edit_follows_the_edited_one() {
     });
     let (id, payload) =
         (shop.sql("SELECT dead_id FROM litepost_dead"), r#"{"sql": "INSERT INTO stock (n) VALUES (2)"}"#);
-    let mut edit = shop.command(&["dead", "edit", &id, "--payload", payload, "--in-order"]).spawn().unwrap();
-    until("the edit waits for the sequencer", || sessions("wait_event_type = 'Lock'") == "1");
+    let mut edit = shop.project.start(&["dead", "edit", &id, "--payload", payload, "--in-order"]);
+    edit.until("the edit waits for the sequencer", |_| sessions("wait_event_type = 'Lock'") == "1");
     writeln!(input, "COMMIT;").unwrap();
     drop(input);
-    assert!(sequencer.wait().unwrap().success() && edit.wait().unwrap().success());
+    assert!(sequencer.wait().unwrap().success() && edit.wait().success());
 
     shop.good(&["run", "--until-idle"]);
     assert_eq!(shop.server.psql("SELECT string_agg(n::text, ' ' ORDER BY id) FROM stock"), "2 11 21");
@@ -357,7 +356,7 @@ fn check_move_of_held_key(before: [&str; 2], after: [&str; 2]) {
     let configure = |tables: [&str; 2]| {
         let configured = ["a", "b"].into_iter().zip(tables).filter(|(_, tables)| !tables.is_empty());
         let destinations: String = configured.map(|(name, tables)| warehouse(&shop, name, tables)).collect();
-        shop.configure(&format!("retain = '1d'\non_dead = 'hold'\nmax_attempts = 1\n{destinations}"));
+        shop.configure_app(&format!("retain = '1d'\non_dead = 'hold'\nmax_attempts = 1\n{destinations}"));
     };
     let applied = || shop.server.psql("SELECT string_agg(n::text, ' ' ORDER BY id) FROM stock");
     configure(before);
@@ -395,7 +394,7 @@ fn the_hint_of_a_waiting_move_replays_only_the_holding_event() {
     let shop = Shop::start("");
     shop.server.psql("CREATE TABLE stock (id serial, n bigint CONSTRAINT no CHECK (n <> 1))");
     let settings = "on_dead = 'hold'\nmax_attempts = 1\n";
-    shop.configure(&[settings, &warehouse(&shop, "a", "'x', 'stock'")].concat());
+    shop.configure_app(&[settings, &warehouse(&shop, "a", "'x', 'stock'")].concat());
     // These three have the same key.
     for number in [1, 11, 21] {
         enqueue_statements(&shop, "stock", number..=number);
@@ -404,7 +403,7 @@ fn the_hint_of_a_waiting_move_replays_only_the_holding_event() {
     shop.good(&["skip", "shop.a", "2"]);
     shop.litepost(&["run", "--until-idle"]);
 
-    shop.configure(&[settings, &warehouse(&shop, "a", "'x'"), &warehouse(&shop, "b", "'stock'")].concat());
+    shop.configure_app(&[settings, &warehouse(&shop, "a", "'x'"), &warehouse(&shop, "b", "'stock'")].concat());
     let output = format!("{:?}", shop.litepost(&["run", "--until-idle"]));
     let hint = output.split('`').find(|part| part.contains("--in-order")).unwrap();
     shop.server.psql("ALTER TABLE stock DROP CONSTRAINT no");

@@ -3,8 +3,7 @@
 use std::thread;
 
 use litepost_testkit::servers::Postgres;
-use litepost_testkit::until;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::support::{FILE, Shop, each};
 
@@ -16,7 +15,7 @@ fn two_apps() -> Shop {
     shop.server.psql("CREATE SCHEMA bar AUTHORIZATION shop");
     let bar = "[app.bar]\ndatabase = '${DATABASE_URL}?schema=bar'\n\
                [app.bar.sink.none]\ntype = 'blackhole'\nconnection = {}\n";
-    shop.configure(&format!("{FILE}{bar}"));
+    shop.configure_app(&format!("{FILE}{bar}"));
     shop.good(&["migrate"]);
     shop
 }
@@ -33,17 +32,17 @@ fn lock(shop: &Shop, tables: &str) {
 fn assert_status_shows_only_shop(shop: &Shop, error: &str) {
     let answer = shop.litepost(&["status", "--json"]);
     assert!(answer.code == 1 && answer.stderr.contains("bar") && answer.stderr.contains(error), "{answer:#?}");
-    let status: Value = serde_json::from_str(&answer.stdout).unwrap();
-    assert_eq!(each(status["destinations"].as_array().unwrap(), "app"), json!(["shop"]));
+    assert_eq!(each(answer.json()["destinations"].as_array().unwrap(), "app"), json!(["shop"]));
 }
 
 #[test]
 fn a_relay_starts_beside_a_locked_outbox_and_reports_it() {
     let shop = two_apps();
     lock(&shop, "bar.litepost_log_data");
-    let relay = shop.relay("relay");
+    let mut relay = shop.relay();
     shop.enqueue(1..=1);
-    until("the other app delivers", || shop.delivered().len() == 1);
+    relay.until("the other app delivers", |_| shop.delivered().len() == 1);
+
     thread::scope(|scope| {
         scope.spawn(|| assert_status_shows_only_shop(&shop, LOCKED));
         scope.spawn(|| {
@@ -51,24 +50,23 @@ fn a_relay_starts_beside_a_locked_outbox_and_reports_it() {
             assert!(status == 503 && body.contains("bar") && body.contains(LOCKED), "{status} {body}");
         });
         shop.good(&["drain", "shop.file"]);
-        let readable = format!("litepost_outbox_readable{{database=\"{}\"}} 1\n", shop.name());
-        assert!(relay.get("/metrics").1.contains(&readable));
     });
-    until("the relay logs the lock", || relay.log().contains(LOCKED));
+    let readable = format!("litepost_outbox_readable{{database=\"{}\"}} 1\n", shop.name());
+    assert!(relay.get("/metrics").1.contains(&readable));
+
+    relay.until_logged(LOCKED);
     shop.server.psql("ROLLBACK PREPARED 'lock'");
-    until("the relay is ready", || relay.get("/ready").0 == 200);
+    relay.until("the relay is ready", |relay| relay.get("/ready").0 == 200);
 }
 
 #[test]
 fn a_relay_stops_beside_a_locked_outbox() {
     let shop = two_apps();
-    let mut relay = shop.relay("relay");
-    until("the relay has the lane", || shop.sql("SELECT count(owner) FROM bar.litepost_cursor") == "1");
+    let mut relay = shop.relay();
+    relay.until("the relay has the lane", |_| shop.sql("SELECT count(owner) FROM bar.litepost_cursor") == "1");
     lock(&shop, &shop.sql("SELECT string_agg('bar.' || tablename, ', ') FROM pg_tables WHERE schemaname = 'bar'"));
-    until("the relay logs the lock", || relay.log().contains(LOCKED));
-    relay.signal("TERM");
-    until("the relay exits", || relay.child.try_wait().unwrap().is_some());
-    assert!(relay.child.wait().unwrap().success());
+    relay.until_logged(LOCKED);
+    assert_eq!(relay.stop("TERM"), Some(0));
 }
 
 #[test]

@@ -4,7 +4,6 @@ use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::time::Duration;
 
 use litepost_testkit::servers::Postgres;
-use litepost_testkit::until;
 use rusqlite::{Connection, params};
 use serde_json::json;
 
@@ -15,11 +14,11 @@ fn on_sqlite() -> (Shop, Connection, String) {
     let mut shop = Shop::on(Postgres::start_with(&["fsync=off"]), "");
     shop.server.psql("CREATE TABLE applied (at bigserial, n bigint CHECK (n > 0))");
     let retry = "retry = { first = '1ms', cap = '5ms', max_attempts = 1 }\n";
-    shop.configure(&format!("{retry}{FILE}{}lanes = 2\n", warehouse(&shop, "warehouse", "'applied'")));
-    let app = Connection::open(shop.path("shop.db")).unwrap();
-    app.busy_timeout(Duration::from_secs(60)).unwrap();
+    shop.configure_app(&format!("{retry}{FILE}{}lanes = 2\n", warehouse(&shop, "warehouse", "'applied'")));
+    let app = shop.database("shop.db");
     app.execute_batch("PRAGMA journal_mode = WAL; CREATE TABLE orders (id INTEGER PRIMARY KEY, n INTEGER)").unwrap();
-    let target = std::mem::replace(&mut shop.url, "shop.db".into());
+    let target = shop.url().to_owned();
+    shop.set_url("shop.db");
     shop.good(&["migrate"]);
     (shop, app, target)
 }
@@ -51,8 +50,8 @@ fn a_live_application_moves_with_its_pending_scheduled_and_dead_events() {
          INSERT INTO litepost_outbox (topic, key, payload, deliver_after) VALUES ('mail', 'later', '\\x00', 4102444800)",
     )
     .unwrap();
-    let relay = shop.relay("old");
-    until("the dead letter exists", || shop.json(&["dead", "list"]).to_string().contains("dead_id"));
+    let mut relay = shop.relay();
+    relay.until("the dead letter exists", |_| shop.json(&["dead", "list"]).to_string().contains("dead_id"));
     let (stopped, last) = (AtomicBool::new(false), AtomicI64::new(0));
     std::thread::scope(|scope| {
         let (app, stopped, last) = (&mut app, &stopped, &last);
@@ -76,12 +75,12 @@ fn a_live_application_moves_with_its_pending_scheduled_and_dead_events() {
     assert!(order(&mut app, 0).unwrap_err().to_string().contains("read-only since the cutover"));
     let event = app.execute_batch("INSERT INTO litepost_outbox (topic, payload) VALUES ('orders', '')");
     assert!(event.unwrap_err().to_string().contains("has moved to PostgreSQL"));
-    assert!(shop.bad(&["resume", "shop.file"]).contains("has moved to PostgreSQL"));
+    assert!(shop.bad(1, &["resume", "shop.file"]).contains("has moved to PostgreSQL"));
     drop(relay);
-    assert!(shop.bad(&["run", "--until-idle"]).contains("has moved to PostgreSQL"));
-    shop.bad(&["adopt"]);
+    assert!(shop.bad(1, &["run", "--until-idle"]).contains("has moved to PostgreSQL"));
+    shop.bad(1, &["adopt"]);
 
-    shop.url = target;
+    shop.set_url(target);
     assert_eq!(shop.sql("INSERT INTO orders (n) VALUES (0) RETURNING id"), (last + 2).to_string());
     assert_eq!(shop.sql("SELECT destination, reason FROM litepost_pause"), "shop.warehouse|maintenance");
     assert_eq!(shop.sql("SELECT count(DISTINCT destination) FROM litepost_cursor"), "2");
@@ -114,8 +113,8 @@ fn move_after_a_kill() -> (Shop, Connection, String) {
     let refuse = "CREATE TRIGGER no_progress BEFORE UPDATE ON litepost_cursor WHEN NEW.acked > 0 \
         BEGIN SELECT RAISE(ABORT, 'no progress'); END";
     app.execute_batch(refuse).unwrap();
-    let relay = shop.relay("old");
-    until("the events are applied", || shop.server.psql("SELECT count(*) FROM applied") == "40");
+    let mut relay = shop.relay();
+    relay.until("the events are applied", |_| shop.server.psql("SELECT count(*) FROM applied") == "40");
     drop(relay);
     app.execute_batch("DROP TRIGGER no_progress").unwrap();
     (41..=50).for_each(|n| order(&mut app, n).unwrap());
@@ -128,7 +127,7 @@ fn move_after_a_kill() -> (Shop, Connection, String) {
 #[test]
 fn events_that_a_killed_relay_applied_are_not_applied_again_after_the_move() {
     let (mut shop, _, target) = move_after_a_kill();
-    shop.url = target;
+    shop.set_url(target);
     shop.good(&["run", "--until-idle"]);
     assert_applied(&shop, 50);
     shop.good(&["verify"]);
@@ -137,14 +136,14 @@ fn events_that_a_killed_relay_applied_are_not_applied_again_after_the_move() {
 #[test]
 fn only_the_applications_own_events_are_unrouted_after_the_move() {
     let (mut shop, mut app, target) = on_sqlite();
-    shop.configure(&warehouse(&shop, "warehouse", "'applied'"));
+    shop.configure_app(&warehouse(&shop, "warehouse", "'applied'"));
     shop.good(&["run", "--until-idle"]);
     shop.good(&["replicate", "shop.db", &target, "--until-idle"]);
     (1..=3).for_each(|n| order(&mut app, n).unwrap());
     app.execute_batch("INSERT INTO litepost_outbox (topic, payload) VALUES ('mail', '')").unwrap();
     shop.good(&["replicate", "shop.db", &target, "--cutover"]);
 
-    shop.url = target;
+    shop.set_url(target);
     shop.good(&["run", "--until-idle"]);
     shop.good(&["prune", "--now"]);
 
@@ -175,13 +174,13 @@ fn a_refused_move_leaves_the_source_in_use() {
     app.execute_batch("INSERT INTO litepost_outbox (topic, key, payload) VALUES ('t', 'a' || char(0), '')").unwrap();
     shop.good(&["replicate", "shop.db", &target, "--until-idle"]);
     for dry_run in [&["--dry-run"][..], &[]] {
-        let refusal = shop.bad(&[&["replicate", "shop.db", &target, "--cutover"], dry_run].concat());
+        let refusal = shop.bad(1, &[&["replicate", "shop.db", &target, "--cutover"], dry_run].concat());
         assert!(refusal.contains("cannot store the key of event 2"), "{refusal}");
     }
 
     shop.good(&["migrate", "--database", &target]);
     shop.enqueue(1..=1);
-    let refusal = shop.bad(&["replicate", "shop.db", &target, "--cutover"]);
+    let refusal = shop.bad(1, &["replicate", "shop.db", &target, "--cutover"]);
     assert!(refusal.contains("has an outbox that holds events"), "{refusal}");
 
     order(&mut app, 2).unwrap();

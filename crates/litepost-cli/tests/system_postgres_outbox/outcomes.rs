@@ -16,14 +16,14 @@ struct Outbox {
 }
 
 impl Outbox {
-    fn configure(&self, config: &str) {
+    fn configure_app(&self, config: &str) {
         let database = if self.is_sqlite { "shop.db" } else { "${DATABASE_URL}" };
-        self.shop.write("litepost.toml", &format!("[app.shop]\ndatabase = '{database}'\nretain = '1h'\n{config}"));
+        self.shop.configure(&format!("[app.shop]\ndatabase = '{database}'\nretain = '1h'\n{config}"));
     }
 
     fn sql(&self, sql: &str) {
         if self.is_sqlite {
-            rusqlite::Connection::open(self.shop.path("shop.db")).unwrap().execute_batch(sql).unwrap();
+            self.shop.execute("shop.db", sql);
         } else {
             self.shop.sql(sql);
         }
@@ -55,7 +55,7 @@ impl std::ops::Deref for Outbox {
 fn in_both_stores(config: &str, test: impl Fn(&Outbox)) {
     for is_sqlite in [true, false] {
         let outbox = Outbox { shop: Shop::start(""), is_sqlite };
-        outbox.configure(config);
+        outbox.configure_app(config);
         outbox.good(&["migrate"]);
         outbox.write("copy.db", "");
         test(&outbox);
@@ -79,7 +79,7 @@ fn only_due_events_decide_the_exit_status() {
         assert!(outbox.good(&["scheduled"]).contains("2200-01-01"));
         assert_eq!(outbox.good(&["blocked"]), "no blocked events\n");
         outbox.sql("UPDATE litepost_blocked SET next_attempt = 1");
-        assert!(outbox.bad(&["drain", "shop.file", "--timeout", "0"]).contains("a scheduled event is due"));
+        assert!(outbox.output(1, &["drain", "shop.file", "--timeout", "0"]).contains("a scheduled event is due"));
     });
 }
 
@@ -89,8 +89,8 @@ fn a_paused_key_is_listed_and_fails_a_drain() {
         outbox.deliver();
         outbox.good(&["pause", "shop.file", "--key", "k"]);
         outbox.add("paused", "orders", &["--key", "k"]);
-        assert!(outbox.bad(&["run", "--until-idle"]).contains("1 key is blocked or held"));
-        assert!(outbox.bad(&["drain", "shop.file"]).contains("1 event is paused or held"));
+        assert!(outbox.bad(1, &["run", "--until-idle"]).contains("1 key is blocked or held"));
+        assert!(outbox.output(1, &["drain", "shop.file"]).contains("1 event is paused or held"));
         let listed = outbox.json(&["blocked", "--destination", "shop.file"]);
         assert_eq!((&listed["events"][0]["id"], &listed["events"][0]["state"]), (&json!("paused"), &json!("paused")));
         outbox.good(&["resume", "shop.file", "--key", "k"]);
@@ -104,13 +104,13 @@ fn drain_and_reload_wait_for_a_changed_filter() {
         outbox.add("old", "b", &[]);
         outbox.deliver();
         outbox.good(&["pause", "shop.one"]);
-        let _relay = outbox.relay("relay");
-        outbox.configure(&file_of("one", "'a', 'b'"));
-        assert!(outbox.bad(&["drain", "shop.one", "--timeout", "0"]).contains("are not applied yet"));
-        assert!(outbox.bad(&["reload"]).contains("the change of shop.one is not in effect yet: it is paused"));
+        let _relay = outbox.relay();
+        outbox.configure_app(&file_of("one", "'a', 'b'"));
+        assert!(outbox.output(1, &["drain", "shop.one", "--timeout", "0"]).contains("are not applied yet"));
+        assert!(outbox.bad(1, &["reload"]).contains("the change of shop.one is not in effect yet: it is paused"));
         outbox.good(&["resume", "shop.one"]);
         outbox.good(&["drain", "shop.one"]);
-        assert_eq!(std::fs::read_to_string(outbox.path("one.jsonl")).unwrap().lines().count(), 1);
+        assert_eq!(outbox.read("one.jsonl").lines().count(), 1);
         outbox.good(&["reload"]);
     });
 }
@@ -126,10 +126,10 @@ fn a_purged_dead_letter_is_not_delivered_until_it_is_sent_again() {
         assert_eq!(outbox.json(&["dead", "show", "lost"])["seq"], 1);
         outbox.good(&["dead", "discard", "lost"]);
         until("it is purged", || outbox.json(&["dead", "purge", "--older-than", "0s"])["purged"] == 1);
-        outbox.configure(&FILE.replace("sink.file", "sink.renamed"));
+        outbox.configure_app(&FILE.replace("sink.file", "sink.renamed"));
         outbox.good(&["rename", "shop.file", "shop.renamed"]);
         assert_eq!([outbox.state("lost"), outbox.state("sent")], ["purged", "delivered"]);
-        let relay = outbox.relay("relay");
+        let mut relay = outbox.relay();
         assert!(relay.get("/api/timeline/0/lost").1.contains(r#""standing":"purged""#));
         outbox.good(&["rewind", "shop.renamed", "--to", "lost"]);
         outbox.good(&["drain", "shop.renamed"]);
@@ -156,7 +156,7 @@ fn an_event_is_named_by_its_id_or_its_position() {
         outbox.add("reminder", "stock", &LATER);
         outbox.add("900", "stock", &LATER);
         outbox.add("2", "stock", &LATER);
-        outbox.bad(&["run", "--until-idle"]);
+        outbox.bad(1, &["run", "--until-idle"]);
         assert!(!outbox.good(&["where", "failing"]).contains("0 times"));
         let id = |arguments: &[&str]| outbox.json(&[&["where"], arguments].concat())["events"][0]["id"].clone();
         assert_eq!([id(&["1"]), id(&["2"]), id(&["--seq", "2"])], ["failing", "2", "reminder"]);
@@ -165,9 +165,9 @@ fn an_event_is_named_by_its_id_or_its_position() {
         assert_eq!(outbox.json(&["skip", "shop.copy", "900", "1", "--dry-run"])["skipped"], json!([3, 1]));
         let skip = ["skip", "shop.copy", "--all", "--up-to", "reminder", "--dry-run"];
         assert_eq!(outbox.json(&skip)["skipped"], json!([1, 2]));
-        assert!(outbox.bad(&["skip", "shop.copy", "unknown"]).contains("no stored event has the id unknown"));
+        assert!(outbox.bad(1, &["skip", "shop.copy", "unknown"]).contains("no stored event has the id unknown"));
         // The event at position 3 has a numeric id, so 3 may be the id of a pruned one.
-        outbox.bad(&["cancel", "3"]);
+        outbox.bad(1, &["cancel", "3"]);
         outbox.good(&["cancel", "--seq", "2"]);
         outbox.add("last", "stock", &LATER);
         outbox.good(&["cancel", "5"]);
@@ -179,7 +179,7 @@ fn an_event_is_named_by_its_id_or_its_position() {
 #[test]
 fn a_reserved_topic_is_refused_or_reported() {
     in_both_stores(FILE, |outbox| {
-        assert!(outbox.bad(&["enqueue", "--topic", "$litepost.mine", "--payload", "1"]).contains("are reserved"));
+        assert!(outbox.bad(1, &["enqueue", "--topic", "$litepost.mine", "--payload", "1"]).contains("are reserved"));
         outbox.sql(
             "INSERT INTO litepost_outbox (topic, payload) VALUES ('$litepost.mine', '1'), ('$litepost.rows', '1')",
         );
@@ -200,7 +200,7 @@ fn a_dead_letter_is_exported_with_its_exact_headers() {
         outbox.sql(&format!("INSERT INTO litepost_outbox (topic, payload, headers) VALUES ('t', '1', '{headers}')"));
         outbox.good(&["skip", "shop.file", "1"]);
         outbox.deliver();
-        let relay = outbox.relay("relay");
+        let mut relay = outbox.relay();
         let (export, shown) = (outbox.good(&["dead", "export"]), outbox.good(&["dead", "show", "1", "--json"]));
         for text in [export, shown, relay.get("/api/dead/0/1").1, relay.get("/api/events/0/1").1] {
             assert!(text.contains(&headers), "{text}");
@@ -211,18 +211,22 @@ fn a_dead_letter_is_exported_with_its_exact_headers() {
 #[test]
 fn check_says_good_only_if_it_succeeds() {
     in_both_stores("", |outbox| {
-        assert!(outbox.bad(&["check", "--connect"]).starts_with("litepost.toml: 1 error\n"));
-        assert!(outbox.bad(&["check", "--strict"]).starts_with("litepost.toml: 1 warning, refused by --strict\n"));
+        assert!(outbox.output(1, &["check", "--connect"]).starts_with("litepost.toml: 1 error\n"));
+        assert!(
+            outbox.output(1, &["check", "--strict"]).starts_with("litepost.toml: 1 warning, refused by --strict\n")
+        );
     });
 }
 
 #[test]
 fn a_hint_creates_no_stray_database() {
     let shop = Shop::on(litepost_testkit::servers::Postgres::start(), FILE);
-    assert!(shop.bad(&["status", "--database", &shop.url]).contains("`litepost migrate --database postgres://...`"));
-    assert!(!shop.bad(&["status", "--database", "typo.db"]).contains("--database typo.db"));
+    assert!(
+        shop.bad(1, &["status", "--database", shop.url()]).contains("`litepost migrate --database postgres://...`")
+    );
+    assert!(!shop.output(1, &["status", "--database", "typo.db"]).contains("--database typo.db"));
     for word in ["FILE", "URL"] {
-        assert!(shop.bad(&["migrate", "--database", word]).contains("is a placeholder"));
+        assert!(shop.bad(2, &["migrate", "--database", word]).contains("is a placeholder"));
         assert!(!shop.path(word).exists());
     }
 }
@@ -234,32 +238,30 @@ fn messages_about_postgres_mention_no_files() {
     shop.good(&["run", "--until-idle"]);
     let commands: [&[&str]; 3] =
         [&["pause", "shop.none"], &["adopt"], &["fast-forward", "--in-place", "--destination", "a.b"]];
-    text.extend(commands.map(|arguments| shop.bad(arguments)));
+    text.extend(commands.map(|arguments| shop.output(1, arguments)));
     shop.sql("UPDATE litepost_meta SET value = 'another' WHERE name = 'file_mark'");
-    text += &shop.bad(&["run", "--until-idle"]);
+    text += &shop.output(1, &["run", "--until-idle"]);
     assert!(!text.contains(" file") && !text.contains("disk"), "{text}");
 }
 
 #[test]
 fn a_destination_that_has_lost_data_fails_a_reload_and_has_nothing_delivered() {
     in_both_stores(COPY, |outbox| {
-        let copy = rusqlite::Connection::open(outbox.path("copy.db")).unwrap();
-        copy.execute_batch("CREATE TABLE stock (n)").unwrap();
+        outbox.execute("copy.db", "CREATE TABLE stock (n)");
         outbox.add("lost", "stock", &[]);
         outbox.deliver();
         assert_eq!(outbox.state("lost"), "delivered");
-        copy.execute_batch("DELETE FROM stock; DELETE FROM litepost_ledger").unwrap();
-        let relay = outbox.relay("relay");
-        until("it has stopped", || outbox.json(&["status"])["destinations"][0]["condition"] == "stopped");
+        outbox.execute("copy.db", "DELETE FROM stock; DELETE FROM litepost_ledger");
+        let mut relay = outbox.relay();
+        relay.until("it has stopped", |_| outbox.json(&["status"])["destinations"][0]["condition"] == "stopped");
         assert_eq!(outbox.state("lost"), "possibly_lost");
         assert!(relay.get("/api/timeline/0/1").1.contains("possibly_lost"));
-        let reloaded = outbox.command(&["reload"]).output().unwrap();
-        assert!(String::from_utf8_lossy(&reloaded.stderr).contains("has lost data"), "{reloaded:?}");
-        assert_eq!(reloaded.status.code(), Some(1));
+        let refusal = outbox.bad(1, &["reload"]);
+        assert!(refusal.contains("has lost data"), "{refusal}");
 
         outbox.good(&["skip", "shop.copy", "--lost"]);
         outbox.add("next", "stock", &[]);
-        until("delivery continues", || outbox.state("next") == "delivered");
+        relay.until("delivery continues", |_| outbox.state("next") == "delivered");
         assert_eq!(outbox.state("lost"), "possibly_lost");
     });
 }

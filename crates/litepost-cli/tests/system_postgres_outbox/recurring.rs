@@ -11,7 +11,7 @@ fn config(app: &str, cron: &str) -> String {
 #[test]
 fn three_relays_enqueue_each_occurrence_once_while_one_is_killed() {
     let shop = Shop::start(&config("", "* * * * * *"));
-    let mut relays = vec![shop.relay("a"), shop.relay("b"), shop.relay("c")];
+    let mut relays = vec![shop.relay(), shop.relay(), shop.relay()];
     let count = |what: &str| {
         shop.sql(&format!("SELECT count({what}) FROM litepost_log")).lines().last().unwrap().parse::<u32>().unwrap()
     };
@@ -40,19 +40,21 @@ fn a_drain_delivers_what_is_due_at_its_start() {
 #[test]
 fn an_occurrence_ends_sleep() {
     let shop = Shop::start(&config("sleep = '1d'", "*/30 * * * * *"));
-    let relay = shop.relay("a");
-    until("the relay sleeps", || relay.log().contains("sleeping"));
+    let mut relay = shop.relay();
+    relay.until_logged("sleeping");
     let before = shop.delivered().len();
-    until("the next occurrence is delivered", || shop.delivered().len() > before);
+    relay.until("the next occurrence is delivered", |_| shop.delivered().len() > before);
 }
 
 #[test]
 fn relays_wait_for_a_pending_occurrence_and_not_for_a_dead_one() {
     let hook = "[app.shop.sink.down]\ntype = 'handler'\nconnection.command = ['false']";
     let shop = Shop::start(&format!("{}\nwait_for = 'down'\n{hook}", config("", "* * * * * *")));
-    let relays = [shop.relay("a"), shop.relay("b")];
+    let mut relays = [shop.relay(), shop.relay()];
     let waits_for = |seq: i64| shop.json(&["status"])["recurring"][0]["waiting_for"]["seq"] == seq;
-    until("both relays wait", || relays.iter().all(|relay| relay.log().contains("waits for its last occurrence")));
+    for relay in &mut relays {
+        relay.until_logged("waits for its last occurrence");
+    }
     assert!(waits_for(1));
     shop.good(&["skip", "shop.down", "1"]);
     until("the next occurrence is enqueued", || waits_for(2) && shop.delivered().len() == 2);

@@ -1,7 +1,6 @@
 //! A running relay: waiting for the server, sharing lanes, reloading, and its admin listener.
 
 use litepost_testkit::servers::Postgres;
-use litepost_testkit::until;
 use serde_json::json;
 
 use crate::support::{FILE, PASSWORD, Shop, each, enqueue_statements, warehouse};
@@ -10,15 +9,15 @@ use crate::support::{FILE, PASSWORD, Shop, each, enqueue_statements, warehouse};
 fn a_relay_waits_for_the_server_and_the_tables_and_survives_a_restart() {
     let mut shop = Shop::on(Postgres::start_with(&["fsync=off"]), FILE);
     shop.server.stop();
-    let mut relay = shop.relay("relay");
-    until("the relay reports the server", || relay.log().contains("cannot open the outbox; retrying"));
+    let mut relay = shop.relay();
+    relay.until_logged("cannot open the outbox; retrying");
     assert_eq!([relay.get("/live").0, relay.get("/ready").0], [200, 503]);
 
     shop.server.start_again();
-    until("the relay reports the tables", || relay.log().contains("waiting for the database"));
+    relay.until_logged("waiting for the database");
     shop.good(&["migrate"]);
     shop.enqueue(1..=2);
-    until("the events are settled", || shop.status("file")["delivered"] == 2);
+    relay.until("the events are settled", |_| shop.status("file")["delivered"] == 2);
 
     shop.server.stop();
     shop.server.start_again();
@@ -33,22 +32,23 @@ fn a_relay_waits_for_the_server_and_the_tables_and_survives_a_restart() {
     );
     shop.good(&["migrate"]);
     shop.enqueue(4..=4);
-    until("the new outbox is delivered", || each(&shop.delivered(), "payload") == json!([1, 2, 3, 4]));
+    relay.until("the new outbox is delivered", |_| each(&shop.delivered(), "payload") == json!([1, 2, 3, 4]));
 
-    relay.signal("TERM");
-    assert!(relay.child.wait().unwrap().success());
+    assert_eq!(relay.stop("TERM"), Some(0));
 }
 
 #[test]
 fn relays_share_the_lanes_and_take_over_from_a_killed_one() {
     let shop = Shop::start("");
     shop.server.psql("CREATE TABLE stock (id serial, n bigint)");
-    shop.configure(&format!("lanes = 4\n{}", warehouse(&shop, "copy", "'stock'")));
-    let first = shop.relay("first");
+    shop.configure_app(&format!("lanes = 4\n{}", warehouse(&shop, "copy", "'stock'")));
+    let mut first = shop.relay();
     enqueue_statements(&shop, "stock", 1..=100);
-    until("the first relay delivers", || shop.status("copy")["pending"] == 0);
-    let _second = shop.relay("second");
-    until("both hold lanes", || shop.sql("SELECT count(DISTINCT owner), count(owner) FROM litepost_cursor") == "2|4");
+    first.until("the first relay delivers", |_| shop.status("copy")["pending"] == 0);
+    let mut second = shop.relay();
+    second.until("both hold lanes", |_| {
+        shop.sql("SELECT count(DISTINCT owner), count(owner) FROM litepost_cursor") == "2|4"
+    });
     enqueue_statements(&shop, "stock", 101..=200);
     drop(first);
     enqueue_statements(&shop, "stock", 201..=300);
@@ -63,16 +63,13 @@ fn relays_share_the_lanes_and_take_over_from_a_killed_one() {
 fn a_reload_applies_a_new_password_and_a_destination_that_starts_now() {
     let shop = Shop::start(FILE);
     let configure = |password: &str, more: &str| {
-        shop.write(
-            "litepost.toml",
-            &format!("[app.shop]\ndatabase = '{}'\n{more}", shop.url.replace(PASSWORD, password)),
-        );
+        shop.configure(&format!("[app.shop]\ndatabase = '{}'\n{more}", shop.url().replace(PASSWORD, password)));
     };
     let from_now = format!("{FILE}start = 'now'\n");
     configure(PASSWORD, &from_now);
     shop.enqueue(1..=1);
-    let relay = shop.relay("relay");
-    until("the relay delivers", || shop.status("file")["condition"] == "delivering");
+    let mut relay = shop.relay();
+    relay.until("the relay delivers", |_| shop.status("file")["condition"] == "delivering");
 
     let rotated = format!("new-{PASSWORD}");
     shop.server.psql(&format!("ALTER ROLE shop PASSWORD '{rotated}'"));
@@ -93,22 +90,22 @@ fn a_reload_applies_a_new_password_and_a_destination_that_starts_now() {
 #[test]
 fn reload_finds_a_standby() {
     let shop = Shop::start(FILE);
-    let first = shop.relay("first");
-    until("the first relay delivers", || shop.status("file")["condition"] == "delivering");
-    let standby = shop.relay("standby");
+    let mut first = shop.relay();
+    first.until("the first relay delivers", |_| shop.status("file")["condition"] == "delivering");
+    let mut standby = shop.relay();
     let registered = "SELECT count(*) FROM litepost_meta WHERE name LIKE 'relay:%'";
-    let mut pids = [first.child.id(), standby.child.id()];
+    let mut pids = [first.id(), standby.id()];
     pids.sort_unstable();
-    until("both relays are registered", || shop.sql(registered).ends_with('2'));
+    standby.until("both relays are registered", |_| shop.sql(registered).ends_with('2'));
     assert_eq!(each(shop.json(&["reload"]).as_array().unwrap(), "pid"), json!(pids));
 }
 
 #[test]
 fn the_admin_listener_shows_and_changes_the_outbox() {
     let shop = Shop::start(&format!("retain = '1d'\n{FILE}"));
-    let relay = shop.relay("relay");
+    let mut relay = shop.relay();
     shop.enqueue(1..=3);
-    until("the events are settled", || shop.status("file")["delivered"] == 3);
+    relay.until("the events are settled", |_| shop.status("file")["delivered"] == 3);
     assert_eq!(relay.request("POST", "/api/destinations/pause", r#"{"destination": "shop.file"}"#).0, 200);
     shop.enqueue(4..=5);
 
@@ -131,19 +128,19 @@ fn the_admin_listener_shows_and_changes_the_outbox() {
     }
 
     assert_eq!(relay.request("POST", "/api/destinations/resume", r#"{"destination": "shop.file"}"#).0, 200);
-    until("the rest is delivered", || shop.delivered().len() == 5);
+    relay.until("the rest is delivered", |_| shop.delivered().len() == 5);
 }
 
 #[test]
 fn a_running_relay_stops_at_a_copy_and_continues_after_fast_forward() {
     let shop = Shop::start(FILE);
-    let relay = shop.relay("relay");
+    let mut relay = shop.relay();
     shop.enqueue(1..=1);
-    until("the event is settled", || shop.status("file")["delivered"] == 1);
+    relay.until("the event is settled", |_| shop.status("file")["delivered"] == 1);
 
     // As after a promotion or a restore, the recorded identity is no longer the server's.
     shop.sql("UPDATE litepost_meta SET value = 'another' WHERE name = 'file_mark'");
-    until("the relay reports the copy", || relay.log().contains("cannot open the outbox; retrying"));
+    relay.until_logged("cannot open the outbox; retrying");
     shop.enqueue(2..=2);
     assert_eq!(relay.get("/ready").0, 503);
     assert_eq!(shop.good(&["tail"]).lines().count(), 1);
@@ -152,5 +149,5 @@ fn a_running_relay_stops_at_a_copy_and_continues_after_fast_forward() {
 
     // The event that was committed after the failover is not passed.
     shop.good(&["fast-forward"]);
-    until("the relay continues", || each(&shop.delivered(), "payload") == json!([1, 2]));
+    relay.until("the relay continues", |_| each(&shop.delivered(), "payload") == json!([1, 2]));
 }

@@ -1,4 +1,4 @@
-//! No output shows the URL's password; the helpers check each one.
+//! No output shows the URL's password; `Shop` checks each one.
 
 use litepost_relay::config::{AppBuilder, AppOptions as _, ConfigBuilder};
 
@@ -20,13 +20,14 @@ const COMMANDS: [&[&str]; 10] = [
 #[test]
 fn failures_to_connect_name_the_outbox_without_its_password() {
     let mut shop = Shop::start(FILE);
-    let good = shop.url.clone();
+    let good = shop.url().to_owned();
     let in_query = format!("{}?password=wrong-{PASSWORD}", shop.name());
     for url in [good.replace(PASSWORD, &format!("wrong-{PASSWORD}")), in_query] {
-        shop.url = url;
+        shop.set_url(url);
         for command in COMMANDS.into_iter().chain([&["check", "--connect"][..], &["run", "--until-idle"]]) {
-            let failure = shop.bad(command);
-            assert!(failure.contains(&shop.name()) && failure.contains("password authentication failed"), "{failure}");
+            let failure = shop.litepost(command);
+            assert!(matches!(failure.code, 1 | 2) && failure.says(&shop.name()), "{failure:#?}");
+            assert!(failure.says("password authentication failed"), "{failure:#?}");
         }
     }
 
@@ -36,14 +37,15 @@ fn failures_to_connect_name_the_outbox_without_its_password() {
 
     shop.server.stop();
     for command in COMMANDS {
-        assert!(shop.bad(&[command, &["--database", &good]].concat()).contains(&name));
+        let failure = shop.litepost(&[command, &["--database", &good]].concat());
+        assert!(matches!(failure.code, 1 | 2) && failure.says(&name), "{failure:#?}");
     }
 }
 
 #[test]
 fn malformed_urls_and_mistakes_beside_a_url_do_not_show_it() {
     let mut shop = Shop::start(FILE);
-    let (good, server) = (shop.url.clone(), format!("127.0.0.1:{}", shop.server.port()));
+    let (good, server) = (shop.url().to_owned(), format!("127.0.0.1:{}", shop.server.port()));
     for url in [
         format!("postgres://shop:a@{PASSWORD}@{server}/postgres"),
         format!("postgres://shop:1/a?{PASSWORD}=b@{server}/postgres"),
@@ -53,22 +55,22 @@ fn malformed_urls_and_mistakes_beside_a_url_do_not_show_it() {
         format!("postgres://{server}/postgres?sslmode={PASSWORD}"),
         format!("postgres://shop:{PASSWORD}@[::1/postgres"),
     ] {
-        assert!(shop.bad(&["status", "--database", &url]).contains("invalid PostgreSQL URL"), "{url}");
-        shop.write("literal.toml", &format!("[app.shop]\ndatabase = '{url}'\nunknown = 1\n"));
-        assert!(shop.bad(&["check", "--config", "literal.toml"]).contains("invalid PostgreSQL URL"), "{url}");
-        shop.url = url;
-        assert!(shop.bad(&["check", "--json"]).contains("invalid PostgreSQL URL"));
+        assert!(shop.bad(2, &["status", "--database", &url]).contains("invalid PostgreSQL URL"), "{url}");
+        shop.write("literal.toml", format!("[app.shop]\ndatabase = '{url}'\nunknown = 1\n"));
+        assert!(shop.bad(1, &["check", "--config", "literal.toml"]).contains("invalid PostgreSQL URL"), "{url}");
+        shop.set_url(url);
+        assert!(shop.output(1, &["check", "--json"]).contains("invalid PostgreSQL URL"));
     }
 
     // The lines around a mistake are quoted.
     shop.write(
         "literal.toml",
-        &format!("[app.shop]\ndatabase = 'postgres://shop:a, {PASSWORD}@{server}/d'\nlanes = 0\n"),
+        format!("[app.shop]\ndatabase = 'postgres://shop:a, {PASSWORD}@{server}/d'\nlanes = 0\n"),
     );
-    shop.bad(&["check", "--config", "literal.toml"]);
-    for command in [&["migrate", &good][..], &["run", "--config", &good], &["status", "--database", &good, "-c", "x"]] {
-        shop.bad(command);
-    }
+    shop.bad(1, &["check", "--config", "literal.toml"]);
+    shop.bad(2, &["migrate", &good]);
+    shop.bad(1, &["run", "--config", &good]);
+    shop.bad(1, &["status", "--database", &good, "-c", "x"]);
 
     let builder = ConfigBuilder::new().app(AppBuilder::new("shop").database(good.as_str()));
     let shown = format!("{builder:?} {:?}", builder.clone().build(".").unwrap());

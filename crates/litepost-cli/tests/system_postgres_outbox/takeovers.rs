@@ -1,13 +1,13 @@
 //! Expired leases are counted, with the outbox in PostgreSQL and in SQLite.
 
-use litepost_testkit::until;
+use litepost_testkit::cli::Relay;
 
-use crate::support::{FILE, Relay, Shop};
+use crate::support::{FILE, Shop};
 
 /// Waits until the relay has delivered a new event, and returns its takeover metric.
-fn takeovers(shop: &Shop, relay: &Relay) -> String {
+fn takeovers(shop: &Shop, relay: &mut Relay) -> String {
     shop.good(&["enqueue", "--topic", "t", "--payload", "{}"]);
-    until("the relay delivers", || shop.status("file")["pending"] == 0);
+    relay.until("the relay delivers", |_| shop.status("file")["pending"] == 0);
     let metrics = relay.get("/metrics").1;
     let line = metrics.lines().find(|line| line.starts_with("litepost_lease_takeovers_total{")).unwrap();
     line.rsplit(' ').next().unwrap().to_owned()
@@ -16,32 +16,31 @@ fn takeovers(shop: &Shop, relay: &Relay) -> String {
 #[test]
 fn a_takeover_is_counted_after_a_crash_and_not_after_a_clean_stop() {
     let shop = Shop::start("");
-    for database in [shop.url.as_str(), "shop.db"] {
-        shop.write("litepost.toml", &format!("[app.shop]\ndatabase = '{database}'\nlease = '5s'\n{FILE}"));
+    for database in [shop.url(), "shop.db"] {
+        shop.configure(&format!("[app.shop]\ndatabase = '{database}'\nlease = '5s'\n{FILE}"));
         shop.good(&["migrate"]);
-        let mut relay = shop.relay("stopped");
-        assert_eq!(takeovers(&shop, &relay), "0");
-        relay.signal("TERM");
-        assert!(relay.child.wait().unwrap().success());
+        let mut relay = shop.relay();
+        assert_eq!(takeovers(&shop, &mut relay), "0");
+        assert_eq!(relay.stop("TERM"), Some(0));
 
-        let relay = shop.relay("handing-over");
-        assert_eq!(takeovers(&shop, &relay), "0", "after a clean stop");
+        let mut relay = shop.relay();
+        assert_eq!(takeovers(&shop, &mut relay), "0", "after a clean stop");
         shop.good(&["pause", "shop.file"]);
         shop.good(&["resume", "shop.file"]);
-        assert_eq!(takeovers(&shop, &relay), "0", "after a handover");
+        assert_eq!(takeovers(&shop, &mut relay), "0", "after a handover");
         drop(relay);
 
-        let relay = shop.relay("same-host");
-        assert_eq!(takeovers(&shop, &relay), "1", "the holder's process is gone");
+        let mut relay = shop.relay();
+        assert_eq!(takeovers(&shop, &mut relay), "1", "the holder's process is gone");
         drop(relay);
 
         let elsewhere = "UPDATE litepost_cursor SET holder = '{}'";
-        if database == shop.url {
+        if database == shop.url() {
             shop.sql(elsewhere);
         } else {
-            rusqlite::Connection::open(shop.path(database)).unwrap().execute_batch(elsewhere).unwrap();
+            shop.execute(database, elsewhere);
         }
-        assert_eq!(takeovers(&shop, &shop.relay("other-host")), "1", "the holder's heartbeat has stopped");
+        assert_eq!(takeovers(&shop, &mut shop.relay()), "1", "the holder's heartbeat has stopped");
         std::fs::remove_file(shop.path("events.jsonl")).unwrap();
     }
 }

@@ -5,11 +5,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use litepost_testkit::cli::Relay;
 use litepost_testkit::servers::Postgres;
 use litepost_testkit::until;
 
 use super::producers::Session;
-use crate::support::{FILE, Relay, Shop};
+use crate::support::{FILE, Shop};
 
 const APPLICATION: &str = "
     CREATE TABLE accounts (id bigint PRIMARY KEY, n bigint NOT NULL);
@@ -51,11 +52,11 @@ impl Bank {
 
     /// A connection of the application.
     pub(super) fn session(&self) -> Session {
-        Session::open(&self.shop.url)
+        Session::open(self.shop.url())
     }
 
     pub(super) fn relays<const N: usize>(&self) -> [Relay; N] {
-        std::array::from_fn(|index| self.shop.relay(&format!("relay-{index}")))
+        std::array::from_fn(|_| self.shop.relay())
     }
 
     /// Commits `count` events, spread over the accounts 0 to 4.

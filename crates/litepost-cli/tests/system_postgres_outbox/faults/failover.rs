@@ -1,22 +1,23 @@
 //! The outbox moves to another server: by a dump, a failover or a clone.
 
+use litepost_testkit::cli::Relay;
 use litepost_testkit::servers::Postgres;
 use litepost_testkit::until;
 
 use super::bank::{Bank, Entry, by_account, without_repeats};
 use super::producers::Session;
-use crate::support::{PASSWORD, Relay, Shop};
+use crate::support::{PASSWORD, Shop};
 
 #[track_caller]
-fn assert_refuses(relay: &Relay) {
-    until("the relay names the remedy", || relay.log().contains("litepost adopt"));
-    until("the relay is not ready", || relay.get("/ready").0 == 503);
+fn assert_refuses(relay: &mut Relay) {
+    relay.until_logged("litepost adopt");
+    relay.until("the relay is not ready", |relay| relay.get("/ready").0 == 503);
 }
 
 #[test]
 fn a_dump_carries_pending_unsequenced_and_scheduled_events_to_another_server() {
     let mut bank = Bank::start();
-    let other = Shop::on(Postgres::start_with(&["fsync=off"]), "");
+    let mut other = Shop::on(Postgres::start_with(&["fsync=off"]), "");
     other.server.psql("DROP SCHEMA shop");
     bank.post(120, "delivered");
     let due = bank.shop.sql("SELECT litepost_now() + 4000");
@@ -29,11 +30,14 @@ fn a_dump_carries_pending_unsequenced_and_scheduled_events_to_another_server() {
     bank.post(30, "unsequenced");
 
     other.server.restore_dump_of(&bank.shop.server);
-    (bank.shop.server, bank.shop.url) = (other.server, other.url);
+    std::mem::swap(&mut bank.shop.server, &mut other.server);
+    bank.shop.set_url(other.url());
+    drop(other);
+
     assert_eq!(bank.shop.sql("SELECT seq, (SELECT count(*) FROM litepost_outbox) FROM litepost_head"), "192|30");
     bank.post(10, "after the restore");
     let before = bank.applied();
-    assert!(bank.shop.bad(&["run", "--until-idle"]).contains("litepost adopt"));
+    assert!(bank.shop.bad(1, &["run", "--until-idle"]).contains("litepost adopt"));
     assert_eq!(bank.applied(), before);
 
     bank.shop.good(&["adopt"]);
@@ -58,7 +62,7 @@ fn posted(counters: std::ops::RangeInclusive<i64>, label: &str) -> Vec<Entry> {
 fn with_standby(bank: &mut Bank) -> Postgres {
     let standby = bank.shop.server.start_standby(&["fsync=off"]);
     let hosts = format!("127.0.0.1:{},127.0.0.1:{}", bank.shop.server.port(), standby.port());
-    bank.shop.url = format!("postgres://shop:{PASSWORD}@{hosts}/postgres?target_session_attrs=read-write");
+    bank.shop.set_url(format!("postgres://shop:{PASSWORD}@{hosts}/postgres?target_session_attrs=read-write"));
     standby
 }
 
@@ -90,28 +94,28 @@ fn a_failover_that_loses_no_event_needs_no_operator_and_no_wal_function() {
     deliver_unknown_to(&standby, &bank, 20);
     promote(&mut bank, standby);
     bank.post(10, "new");
-    let relay = bank.shop.relay("relay");
+    let relay = bank.shop.relay();
     bank.check();
     assert_eq!(bank.shop.sql("SELECT value FROM litepost_meta WHERE name = 'epoch'"), "1");
 
     // A running relay follows a second failover, and a script may still adopt.
     drop(relay);
     let standby = with_standby(&mut bank);
-    let relay = bank.shop.relay("running");
+    let mut relay = bank.shop.relay();
     bank.post(10, "shared");
     bank.check();
     until("the standby has them", || standby.psql("SELECT seq FROM shop.litepost_head") == "40");
     promote(&mut bank, standby);
     bank.post(10, "resumed");
     bank.check();
-    assert!(bank.shop.bad(&["fast-forward"]).contains("not a copy"));
+    assert!(bank.shop.bad(1, &["fast-forward"]).contains("not a copy"));
     bank.shop.good(&["adopt"]);
     assert!(bank.shop.good(&["adopt"]).contains("already adopted as epoch 2"));
     bank.post(10, "adopted");
     bank.check();
-    until("it is ready", || relay.get("/ready").0 == 200);
+    relay.until("it is ready", |relay| relay.get("/ready").0 == 200);
     let doctor = bank.shop.litepost(&["doctor"]);
-    assert!(!(doctor.stdout + &doctor.stderr).contains("permission denied"));
+    assert!(!doctor.says("permission denied"));
 }
 
 #[test]
@@ -130,11 +134,11 @@ fn a_failover_that_loses_delivered_events_stops_a_ledger_until_it_is_adopted() {
     bank.shop.good(&["run", "--until-idle"]);
     promote(&mut bank, standby);
 
-    let relay = bank.shop.relay("relay");
-    assert_refuses(&relay);
+    let mut relay = bank.shop.relay();
+    assert_refuses(&mut relay);
     // The ledger has seen the positions of the first 30.
     bank.post(50, "new");
-    until("the file continues", || {
+    relay.until("the file continues", |_| {
         bank.shop.litepost(&["status"]).stdout.contains("positions 16 to") && bank.filed().len() >= 100
     });
     let before = [posted(1..=4, "shared"), posted(5..=10, "lost")].concat();
@@ -142,7 +146,7 @@ fn a_failover_that_loses_delivered_events_stops_a_ledger_until_it_is_adopted() {
 
     bank.shop.good(&["adopt"]);
     bank.drain();
-    until("it is ready", || relay.get("/ready").0 == 200);
+    relay.until("it is ready", |relay| relay.get("/ready").0 == 200);
     let all = by_account([before, posted(5..=14, "new")].concat());
     assert_eq!(by_account(bank.applied()), all);
     assert_eq!(by_account(without_repeats(bank.filed())), all);
@@ -153,15 +157,14 @@ fn a_failover_that_loses_delivered_events_stops_a_ledger_until_it_is_adopted() {
 #[test]
 fn a_lagging_failover_needs_no_operator_with_on_copy_continue() {
     let mut bank = Bank::start();
-    let config = std::fs::read_to_string(bank.shop.path("litepost.toml")).unwrap();
-    std::fs::write(bank.shop.path("litepost.toml"), config.replace("lease = ", "on_copy = 'continue'\nlease = "))
-        .unwrap();
+    let config = bank.shop.read("litepost.toml");
+    bank.shop.configure(&config.replace("lease = ", "on_copy = 'continue'\nlease = "));
     let standby = with_standby(&mut bank);
     bank.shop.good(&["run", "--until-idle"]);
     bank.post(20, "shared");
     until("the standby has them", || standby.psql("SELECT count(*) FROM shop.litepost_outbox") == "20");
     standby.stop_streaming();
-    let relays = bank.relays::<2>();
+    let mut relays = bank.relays::<2>();
     bank.post(30, "lost");
     until("they are applied", || bank.applied().len() == 50);
     promote(&mut bank, standby);
@@ -172,7 +175,9 @@ fn a_lagging_failover_needs_no_operator_with_on_copy_continue() {
     let all = [posted(1..=4, "shared"), posted(5..=10, "lost"), posted(5..=14, "new")].concat();
     assert_eq!(by_account(bank.applied()), by_account(all));
     assert_eq!(bank.shop.sql("SELECT count(*) FROM litepost_dead"), "0");
-    until("they are ready", || relays.iter().all(|relay| relay.get("/ready").0 == 200));
+    for relay in &mut relays {
+        relay.until("it is ready", |relay| relay.get("/ready").0 == 200);
+    }
     bank.shop.good(&["verify", "--remote"]);
 }
 
@@ -182,10 +187,10 @@ fn a_clone_at_another_address_delivers_nothing_until_it_is_adopted() {
     let clone = bank.shop.server.start_standby(&["fsync=off"]);
     bank.shop.good(&["run", "--until-idle"]);
     deliver_unknown_to(&clone, &bank, 20);
-    bank.shop.url = format!("postgres://shop:{PASSWORD}@127.0.0.1:{}/postgres", clone.port());
+    bank.shop.set_url(format!("postgres://shop:{PASSWORD}@127.0.0.1:{}/postgres", clone.port()));
     promote(&mut bank, clone);
     bank.post(10, "new");
-    assert!(bank.shop.bad(&["run", "--until-idle"]).contains("is a copy of the outbox"));
+    assert!(bank.shop.bad(1, &["run", "--until-idle"]).contains("is a copy of the outbox"));
     assert_eq!((bank.applied().len(), bank.filed().len()), (20, 20));
     bank.shop.good(&["adopt"]);
     bank.shop.good(&["run", "--until-idle"]);
@@ -200,30 +205,32 @@ fn a_connected_original_stops_before_it_applies_what_its_adopted_clone_has() {
     let postgres = format!("type = 'postgres'\nconnection = {{ url = '{}' }}", warehouse.url());
     let config = format!("[app.shop.db.a]\ntables = ['t']\n{postgres}\n[app.shop.db.b]\ntables = ['u']\n{sqlite}\n");
     let mut shop = Shop::start(&config);
-    let file = rusqlite::Connection::open(shop.path("copy.db")).unwrap();
+    let file = shop.database("copy.db");
     file.execute_batch("CREATE TABLE u (n)").unwrap();
     let rows = || {
         let in_file: i64 = file.query_row("SELECT count(*) FROM u", [], |row| row.get(0)).unwrap();
         format!("{} {in_file}", warehouse.psql("SELECT count(*) FROM t"))
     };
     let enqueue = |n| format!("{}; {}", statement("t", "a", n), statement("u", "a", n));
-    let (clone, original) = (shop.server.start_standby(&["fsync=off"]), shop.relay("original"));
+    let (clone, mut original) = (shop.server.start_standby(&["fsync=off"]), shop.relay());
     shop.sql(&enqueue(1));
-    until("the original is connected", || rows() == "1 1");
+    original.until("the original is connected", |_| rows() == "1 1");
 
     // Its sequencer skips a locked head, so the events stay pending while its lanes keep their connections.
-    let lock = Session::open(&shop.url);
+    let lock = Session::open(shop.url());
     lock.run("BEGIN; SELECT FROM litepost_head FOR UPDATE");
     shop.sql(&enqueue(2));
     until("the clone has them", || clone.psql("SELECT count(*) FROM shop.litepost_outbox WHERE id LIKE '%2'") == "2");
     assert_eq!(clone.psql("SELECT pg_promote()"), "t");
-    shop.url = format!("postgres://shop:{PASSWORD}@127.0.0.1:{}/postgres", clone.port());
+    shop.set_url(format!("postgres://shop:{PASSWORD}@127.0.0.1:{}/postgres", clone.port()));
     shop.good(&["adopt"]);
     shop.good(&["run", "--until-idle"]);
     assert_eq!(rows(), "2 2");
 
     lock.run("COMMIT");
-    until("the original stops", || original.log().matches("records an adoption").count() >= 2 || rows() != "2 2");
+    original.until("the original stops", |original| {
+        original.log().matches("records an adoption").count() >= 2 || rows() != "2 2"
+    });
     assert_eq!(rows(), "2 2");
 }
 
@@ -240,9 +247,9 @@ fn statement(table: &str, key: &str, n: i64) -> String {
 fn lose_a_release(shop: &mut Shop, repair: impl Fn(), before_resuming: impl Fn(&Shop)) {
     let standby = shop.server.start_standby(&["fsync=off"]);
     let hosts = format!("127.0.0.1:{},127.0.0.1:{}", shop.server.port(), standby.port());
-    shop.url = format!("postgres://shop:{PASSWORD}@{hosts}/postgres?target_session_attrs=read-write");
+    shop.set_url(format!("postgres://shop:{PASSWORD}@{hosts}/postgres?target_session_attrs=read-write"));
     shop.sql(&format!("{}; {}", statement("t", "a", 1), statement("u", "b", 2)));
-    shop.bad(&["run", "--until-idle"]);
+    shop.bad(1, &["run", "--until-idle"]);
     until("the standby has the blocked key", || {
         standby.psql("SELECT acked FROM shop.litepost_cursor WHERE owner IS NULL") == "2"
     });
@@ -286,7 +293,7 @@ fn redis_does_not_repeat_the_events_of_a_key_whose_release_a_failover_has_lost()
 fn a_ledger_of_version_0_1_1_does_not_repeat_the_events_of_a_key_whose_release_a_failover_has_lost() {
     let out = format!("[app.shop.db.out]\ntype = 'sqlite'\ntables = ['t', 'u']\n{WAITS}\nconnection.path = 'copy.db'");
     let mut shop = Shop::start(&out);
-    let copy = rusqlite::Connection::open(shop.path("copy.db")).unwrap();
+    let copy = shop.database("copy.db");
     let run = |sql| copy.execute_batch(sql).unwrap();
     run("CREATE TABLE t (n CHECK (n > 1)); CREATE TABLE u (n)");
     let repair = || run("DROP TABLE t; CREATE TABLE t (n)");
@@ -295,7 +302,7 @@ fn a_ledger_of_version_0_1_1_does_not_repeat_the_events_of_a_key_whose_release_a
         shop.litepost(&["run", "--until-idle"]);
         shop.good(&["adopt"]);
     });
-    let applied: String = copy.query_row("SELECT group_concat(n) FROM t", [], |row| row.get(0)).unwrap();
+    let applied: String = shop.column("copy.db", "SELECT group_concat(n) FROM t").remove(0);
     assert_eq!((&*applied, &*shop.sql("SELECT seq, error_code FROM litepost_dead")), ("1,3", "3|may_be_applied"));
 }
 
@@ -303,40 +310,39 @@ fn a_ledger_of_version_0_1_1_does_not_repeat_the_events_of_a_key_whose_release_a
 fn a_ledger_of_version_0_1_1_stops_if_a_failover_has_lost_its_progress() {
     let out = "[app.shop.db.out]\ntype = 'sqlite'\ntables = ['t']\nmax_attempts = 1\nconnection.path = 'copy.db'";
     let mut shop = Shop::start(out);
-    let copy = rusqlite::Connection::open(shop.path("copy.db")).unwrap();
-    copy.execute_batch("CREATE TABLE t (n CHECK (n <> 1))").unwrap();
+    shop.execute("copy.db", "CREATE TABLE t (n CHECK (n <> 1))");
     let standby = shop.server.start_standby(&["fsync=off"]);
     let hosts = format!("127.0.0.1:{},127.0.0.1:{}", shop.server.port(), standby.port());
-    shop.url = format!("postgres://shop:{PASSWORD}@{hosts}/postgres?target_session_attrs=read-write");
+    shop.set_url(format!("postgres://shop:{PASSWORD}@{hosts}/postgres?target_session_attrs=read-write"));
     shop.good(&["run", "--until-idle"]);
     shop.sql(&format!("{}; {}", statement("t", "a", 1), statement("t", "b", 2)));
     shop.sql("SELECT litepost_move(1000, 1000000)");
     until("the standby has them", || standby.psql("SELECT seq FROM shop.litepost_head") == "2");
     standby.stop_streaming();
     shop.litepost(&["run", "--until-idle"]);
-    copy.execute_batch(AS_OF_0_1_1).unwrap();
+    shop.execute("copy.db", AS_OF_0_1_1);
 
     shop.server.kill();
     assert_eq!(standby.psql("SELECT pg_promote()"), "t");
     shop.server = standby;
     for _ in 0..2 {
-        assert!(shop.bad(&["run", "--until-idle"]).contains("run `litepost adopt`"));
+        assert!(shop.bad(1, &["run", "--until-idle"]).contains("run `litepost adopt`"));
     }
     shop.good(&["adopt"]);
     shop.litepost(&["run", "--until-idle"]);
-    let applied: String = copy.query_row("SELECT group_concat(n) FROM t", [], |row| row.get(0)).unwrap();
+    let applied: String = shop.column("copy.db", "SELECT group_concat(n) FROM t").remove(0);
     assert_eq!((&*applied, &*shop.sql("SELECT seq, error_code FROM litepost_dead")), ("2", "1|may_be_applied"));
 }
 
 #[test]
 fn drain_fails_if_the_destination_was_restored_while_the_relay_was_idle() {
     let bank = Bank::start();
-    let _relay = bank.shop.relay("relay");
+    let mut relay = bank.shop.relay();
     bank.post(10, "lost");
-    until("the destination is registered", || !bank.applied().is_empty());
+    relay.until("the destination is registered", |_| !bank.applied().is_empty());
     bank.shop.good(&["drain", "shop.copy"]);
     bank.warehouse.run("DELETE FROM entries; DELETE FROM litepost_ledger");
-    assert!(bank.shop.bad(&["drain", "shop.copy"]).contains("--lost"));
+    assert!(bank.shop.bad(1, &["drain", "shop.copy"]).contains("--lost"));
 }
 
 #[test]
@@ -357,14 +363,14 @@ fn forget_a_blocked_event(is_old: bool) {
     let mut shop = Shop::start(&format!("[app.shop.sink.out]\ntype = 'redis'\n{connection}\n"));
     let standby = shop.server.start_standby(&["fsync=off"]);
     let hosts = format!("127.0.0.1:{},127.0.0.1:{}", shop.server.port(), standby.port());
-    shop.url = format!("postgres://shop:{PASSWORD}@{hosts}/postgres?target_session_attrs=read-write");
+    shop.set_url(format!("postgres://shop:{PASSWORD}@{hosts}/postgres?target_session_attrs=read-write"));
     shop.good(&["run", "--until-idle"]);
     shop.sql("INSERT INTO litepost_outbox (topic, key, payload) VALUES ('a', '1', ''), ('b', '2', ''), ('a', '3', '')");
     shop.sql("SELECT litepost_move(1000, 1000000)");
     until("the standby has them", || standby.psql("SELECT seq FROM shop.litepost_head") == "3");
     standby.stop_streaming();
     redis.cli(&["SET", "b", "no stream"]);
-    assert!(shop.bad(&["run", "--until-idle"]).contains("2 delivered, 0 dead; 1 key is blocked"));
+    assert!(shop.bad(1, &["run", "--until-idle"]).contains("2 delivered, 0 dead; 1 key is blocked"));
     redis.cli(&["DEL", "b"]);
     for state in redis.cli(&["KEYS", "*litepost*"]).lines().filter(|_| is_old) {
         redis.cli(&["HDEL", state, "gaps", "gaps_token"]);
@@ -373,7 +379,7 @@ fn forget_a_blocked_event(is_old: bool) {
     shop.server.kill();
     assert_eq!(standby.psql("SELECT pg_promote()"), "t");
     shop.server = standby;
-    assert!(shop.bad(&["run", "--until-idle"]).contains("run `litepost adopt`"));
+    assert!(shop.bad(1, &["run", "--until-idle"]).contains("run `litepost adopt`"));
     shop.good(&["adopt"]);
     shop.good(&["run", "--until-idle"]);
     let lengths = ["a", "b"].map(|stream| redis.cli(&["XLEN", stream]).trim().to_owned());
@@ -384,10 +390,10 @@ fn forget_a_blocked_event(is_old: bool) {
 fn the_stop_outlasts_the_pruning_of_the_reused_positions() {
     let copy = "[app.shop.db.copy]\ntype = 'sqlite'\ntables = ['t']\nconnection = { path = 'copy.db' }\n";
     let mut shop = Shop::start(&format!("retain = '0s'\n{copy}{}", crate::support::FILE));
-    rusqlite::Connection::open(shop.path("copy.db")).unwrap().execute_batch("CREATE TABLE t (n)").unwrap();
+    shop.execute("copy.db", "CREATE TABLE t (n)");
     let standby = shop.server.start_standby(&["fsync=off"]);
     let hosts = format!("127.0.0.1:{},127.0.0.1:{}", shop.server.port(), standby.port());
-    shop.url = format!("postgres://shop:{PASSWORD}@{hosts}/postgres?target_session_attrs=read-write");
+    shop.set_url(format!("postgres://shop:{PASSWORD}@{hosts}/postgres?target_session_attrs=read-write"));
     shop.good(&["run", "--until-idle"]);
     until("the standby has the lanes", || {
         standby.psql("SELECT count(*) FROM shop.litepost_cursor WHERE owner IS NULL") == "2"
@@ -405,6 +411,6 @@ fn the_stop_outlasts_the_pruning_of_the_reused_positions() {
     shop.good(&["prune"]);
     assert_eq!(shop.sql("SELECT count(*) FROM litepost_log WHERE seq = 1"), "0");
     shop.sql(statement);
-    assert!(shop.bad(&["run", "--until-idle"]).contains("positions 1 to 1 are missing"));
-    assert!(shop.bad(&["verify", "--remote"]).contains("shop.copy"));
+    assert!(shop.bad(1, &["run", "--until-idle"]).contains("positions 1 to 1 are missing"));
+    assert!(shop.output(1, &["verify", "--remote"]).contains("shop.copy"));
 }

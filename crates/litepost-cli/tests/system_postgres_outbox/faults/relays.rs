@@ -1,11 +1,11 @@
 //! Relays that are killed and frozen.
 
+use litepost_testkit::cli::Relay;
 use litepost_testkit::{until, until_transient};
 
 use super::bank::Bank;
 use super::producers::{Producers, Random};
 use super::setting;
-use crate::support::Relay;
 
 /// The lock that every change of the delivery state takes.
 const STATE_LOCK: &str = "SELECT pg_advisory_xact_lock(1819308917, 'litepost_cursor'::regclass::oid::int)";
@@ -16,14 +16,14 @@ fn three_relays_are_killed_and_frozen_at_random() {
     println!("LITEPOST_FAULT_SEED={seed}");
     let (bank, mut random) = (Bank::start(), Random(seed));
     let mut relays = bank.relays::<3>();
-    let producers = Producers::start(&bank.shop.url);
+    let producers = Producers::start(bank.shop.url());
     bank.keeps_flowing();
-    for round in 0..litepost_testkit::sized(8, 14) {
+    for _ in 0..litepost_testkit::sized(8, 14) {
         let chosen = random.below(3);
         match random.below(3) {
             0 => {
-                relays[chosen].child.kill().unwrap();
-                relays[chosen] = bank.shop.relay(&format!("restarted-{round}"));
+                relays[chosen].signal("KILL");
+                relays[chosen] = bank.shop.relay();
             }
             1 => relays[chosen].signal("STOP"),
             _ => relays.iter().for_each(|relay| relay.signal("CONT")),
@@ -43,15 +43,15 @@ fn three_relays_are_killed_and_frozen_at_random() {
 fn others_take_over_from_a_relay_that_is_frozen_while_it_holds_the_sequencer() {
     let bank = Bank::start();
     let [first] = bank.relays();
-    let producers = Producers::start(&bank.shop.url);
+    let producers = Producers::start(bank.shop.url());
     bank.keeps_flowing();
     let holder = || bank.shop.sql("SELECT holder::json ->> 'pid' FROM litepost_head");
     first.signal("STOP");
-    assert_eq!(holder(), first.child.id().to_string());
+    assert_eq!(holder(), first.id().to_string());
 
-    let others = ["second", "third"].map(|name| bank.shop.relay(name));
+    let others = bank.relays::<2>();
     bank.keeps_flowing();
-    assert!(others.iter().any(|relay| holder() == relay.child.id().to_string()));
+    assert!(others.iter().any(|relay| holder() == relay.id().to_string()));
 
     // It wakes with old tokens, and then has to do all the work again.
     first.signal("CONT");
@@ -66,7 +66,7 @@ fn others_take_over_from_a_relay_that_is_frozen_while_it_holds_the_sequencer() {
 fn others_continue_while_a_relay_is_frozen_inside_a_transaction() {
     let mut bank = Bank::start();
     let others = bank.relays::<2>();
-    let producers = Producers::start(&bank.shop.url);
+    let producers = Producers::start(bank.shop.url());
     bank.keeps_flowing();
 
     let frozen = start_and_freeze_with_the_state_lock(&mut bank);
@@ -90,11 +90,13 @@ fn start_and_freeze_with_the_state_lock(bank: &mut Bank) -> Relay {
         !observer.run(&format!("SELECT FROM {locks} AND classid = 1819308917 AND {condition}")).is_empty()
     };
     gate.run(&format!("BEGIN; {STATE_LOCK}"));
-    let named = format!("{}?application_name=frozen", bank.shop.url);
-    let url = std::mem::replace(&mut bank.shop.url, named);
-    let relay = bank.shop.relay("frozen");
-    bank.shop.url = url;
-    until("the relay is frozen with the lock", || {
+
+    let url = bank.shop.url().to_owned();
+    bank.shop.set_url(format!("{url}?application_name=frozen"));
+    let mut relay = bank.shop.relay();
+    bank.shop.set_url(url);
+
+    relay.until("the relay is frozen with the lock", |relay| {
         until_transient("it waits for the lock", || has("NOT granted"));
         relay.signal("STOP");
         gate.run("COMMIT");

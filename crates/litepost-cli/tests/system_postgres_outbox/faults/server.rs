@@ -13,24 +13,23 @@ fn producers_and_relays_work_through_pgbouncer_in_transaction_mode() {
     // The pooler logs in as the superuser.
     bank.shop.server.psql("ALTER ROLE postgres SET role = shop");
     let mut pooler = PgBouncer::start(&bank.shop.server);
-    bank.shop.url = pooler.url();
+    bank.shop.set_url(pooler.url());
     bank.shop.good(&["migrate"]);
     let [first, mut second] = bank.relays();
-    let producers = Producers::start(&bank.shop.url);
+    let producers = Producers::start(bank.shop.url());
     bank.keeps_flowing();
     drop(first);
     bank.keeps_flowing();
     assert_eq!(producers.stop(), 0);
 
-    let producers = Producers::start(&bank.shop.url);
+    let producers = Producers::start(bank.shop.url());
     pooler.kill();
     pooler.start_again();
     bank.keeps_flowing();
     producers.stop();
     bank.check();
 
-    second.signal("TERM");
-    assert!(second.child.wait().unwrap().success());
+    assert_eq!(second.stop("TERM"), Some(0));
     assert_eq!(pooler.session_state(), [""; 0]);
 }
 
@@ -38,14 +37,14 @@ fn producers_and_relays_work_through_pgbouncer_in_transaction_mode() {
 fn a_distant_relay_delivers_although_loading_its_lanes_takes_longer_than_a_lease() {
     let mut shop = Shop::start("");
     shop.server.psql("CREATE TABLE stock (n bigint)");
-    shop.configure(&format!("lease = '2s'\nlanes = 16\n{}", warehouse(&shop, "copy", "'stock'")));
+    shop.configure_app(&format!("lease = '2s'\nlanes = 16\n{}", warehouse(&shop, "copy", "'stock'")));
     enqueue_statements(&shop, "stock", 1..=100);
     let network = Proxy::start(shop.server.port());
     network.delay_replies(8);
-    shop.url = shop.url.replace(&format!(":{}/", shop.server.port()), &format!(":{}/", network.port()));
+    shop.set_url(shop.url().replace(&format!(":{}/", shop.server.port()), &format!(":{}/", network.port())));
 
-    let _relay = shop.relay("relay");
-    litepost_testkit::until("every lane has delivered", || shop.sql("SELECT min(acked) FROM litepost_cursor") == "100");
+    let mut relay = shop.relay();
+    relay.until("every lane has delivered", |_| shop.sql("SELECT min(acked) FROM litepost_cursor") == "100");
     assert_eq!(shop.server.psql("SELECT count(*), sum(n) FROM stock"), "100|5050");
 }
 
@@ -54,7 +53,7 @@ fn a_distant_relay_delivers_although_loading_its_lanes_takes_longer_than_a_lease
 fn delivery_continues_after_a_restart_and_after_a_crash_that_loses_commits() {
     let mut bank = Bank::on(Postgres::start_with(&["fsync=off", "synchronous_commit=off", "wal_writer_delay=10s"]));
     let _relays = bank.relays::<2>();
-    let producers = Producers::start(&bank.shop.url);
+    let producers = Producers::start(bank.shop.url());
     for end in [Postgres::stop, Postgres::kill, Postgres::kill] {
         bank.keeps_flowing();
         end(&bank.shop.server);

@@ -1,5 +1,6 @@
 //! `litepost torture --postgres-outbox`.
 
+use litepost_testkit::cli::Project;
 use serde_json::Value;
 
 use crate::support::{FILE, PASSWORD, Shop};
@@ -14,18 +15,15 @@ fn assert_delivered(verdict: &Value) {
 
 #[test]
 fn a_seeded_run_on_its_own_server_loses_nothing() {
-    let directory = tempfile::tempdir().unwrap();
-    let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_litepost"));
-    command.args(TORTURE).args(["--own-postgres", "--relays", "3", "--minutes", "0.2", "--seed", "195", "--json"]);
-    let output = command.current_dir(directory.path()).output().unwrap();
-    let text = String::from_utf8_lossy(&output.stdout);
-    assert!(output.status.success(), "{text}{}", String::from_utf8_lossy(&output.stderr));
+    let project = Project::new();
+    let flags = ["--own-postgres", "--relays", "3", "--minutes", "0.2", "--seed", "195"];
+    let verdict = project.json(&[&TORTURE[..], &flags].concat());
+    let text = verdict.to_string();
 
-    let verdict: Value = serde_json::from_str(&text).unwrap();
     assert_delivered(&verdict);
     assert!(verdict["network"]["server_kills"].as_u64().unwrap() > 0, "{text}");
     assert!(text.contains("not done: this fault applies only to an outbox in SQLite"), "{text}");
-    assert!(!directory.path().join(verdict["folder"].as_str().unwrap()).join("outbox.db").exists());
+    assert!(!project.path(verdict["folder"].as_str().unwrap()).join("outbox.db").exists());
 }
 
 #[test]
@@ -35,11 +33,8 @@ fn a_run_in_a_given_database_leaves_its_outbox_alone_and_keeps_the_password_in_o
     shop.enqueue(1..=3);
     let faults = r#"{"at_ms": 1000, "deed": "lose-replies", "link": "postgres", "ms": 700},
         {"at_ms": 2000, "deed": "lock-outbox", "ms": 300}, {"at_ms": 2500, "deed": "kill-relay", "relay": 0}"#;
-    shop.write(
-        "plan.json",
-        &format!(r#"{{"seed": 1, "producers": 2, "relays": 2, "ms": 4000, "faults": [{faults}]}}"#),
-    );
-    let url = format!("{}?options=-c%20search_path%3Dshop", shop.url);
+    shop.write("plan.json", format!(r#"{{"seed": 1, "producers": 2, "relays": 2, "ms": 4000, "faults": [{faults}]}}"#));
+    let url = format!("{}?options=-c%20search_path%3Dshop", shop.url());
     let verdict = shop.json(&[&TORTURE[..], &["--plan", "plan.json", "--postgres", &url]].concat());
     assert_delivered(&verdict);
 
@@ -49,5 +44,5 @@ fn a_run_in_a_given_database_leaves_its_outbox_alone_and_keeps_the_password_in_o
     assert_eq!(secret.map(|file| file.file_name()).collect::<Vec<_>>(), ["litepost.toml"]);
 
     let keywords = format!("host=127.0.0.1 port={} user=shop password={PASSWORD} dbname=postgres", shop.server.port());
-    assert!(shop.bad(&[&TORTURE[..], &["--postgres", &keywords]].concat()).contains("is not a URL"));
+    assert!(shop.bad(1, &[&TORTURE[..], &["--postgres", &keywords]].concat()).contains("is not a URL"));
 }

@@ -37,7 +37,7 @@ fn an_open_transaction_delays_only_its_own_event() {
     let _relays = bank.relays::<2>();
     let open = bank.session();
     open.run("BEGIN; SELECT post(100)");
-    let producers = Producers::start(&bank.shop.url);
+    let producers = Producers::start(bank.shop.url());
     let ended = format!("SELECT WHERE clock_timestamp() > now() + '{} s'", setting("LITEPOST_OPEN_SECONDS", 2));
     loop {
         bank.keeps_flowing();
