@@ -143,7 +143,14 @@ fn one(
     unrouted.map_or(Ok(()), |keep_ms| store.set_retain_unrouted(keep_ms))?;
     let pruned = prune(&mut store, keep, |store| store.checkpoint(CheckpointMode::Passive).map(drop))?;
     let vacuumed = if vacuum { Some(store.vacuum()?) } else { None };
-    store.keep_reserve()?;
+
+    let is_space_low = store.keep_reserve()?;
+    if is_space_low {
+        // Pruning's own WAL occupies space that the reserve has just lent to the application. The events are pruned
+        // even if the WAL cannot be emptied now, so that is no failure.
+        let _ = store.checkpoint(CheckpointMode::Truncate);
+    }
+
     Ok(PruneOutput {
         database,
         pruned,

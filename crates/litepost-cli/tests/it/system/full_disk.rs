@@ -191,7 +191,10 @@ fn retain_holds_on_a_full_disk_until_an_operator_prunes() {
     shop.assert_delivered();
     assert_eq!(number(&shop.project, "SELECT count(*) FROM litepost_outbox"), shop.application.accepted);
     shop.project.good(&["prune", "--now"]);
-    assert!((0..50).all(|_| shop.application.write()) && !reports_full_disk(&shop.project));
+    let wal_bytes = shop.project.path("data/shop.db-wal").metadata().unwrap().len();
+    assert_eq!(wal_bytes, 0, "pruning's own WAL takes space from the application");
+    assert!((0..50).all(|_| shop.application.write()));
+    assert!(!reports_full_disk(&shop.project));
 }
 
 #[test]
