@@ -19,26 +19,14 @@ from .arrival import Arrivals
 from .call import Call, Context
 from .effect import Shape, effect_with
 from .entry import Entry, read_statement
+from .errors import is_definite, is_duplicate, is_invalid_row, may_be_lost_answer, summary
 from .journal import Journal
 from .numbers import Numbers, lacks_column
 from .relation import frees_keys
 from .repair import Repair
 from .table_order import TableOrder
 from .takeover import Takeover
-from .target import (
-    Outage,
-    Raised,
-    Refused,
-    Result,
-    Target,
-    error_of,
-    is_definite,
-    is_duplicate,
-    is_invalid_row,
-    logger,
-    may_be_lost_answer,
-    summary,
-)
+from .target import Outage, Raised, Refused, Result, Target, error_of, logger
 
 __all__ = ["DESTINATION_DOWN", "Delivery", "Destination"]
 

@@ -17,8 +17,9 @@ from typing import Any
 
 from .._inject import Insert, Update
 from .entry import Entry
+from .errors import summary
 from .journal import Journal
-from .target import Result, Target, error_of, integers, logger, summary
+from .target import Result, Target, error_of, integers, logger
 
 __all__ = ["Numbers", "lacks_column"]
 

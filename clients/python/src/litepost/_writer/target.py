@@ -1,7 +1,7 @@
-"""Calls the writer and interprets its errors, which are only texts.
+"""Calls the writer, and tells an outage from the failure of a statement.
 
 Invariant: a failure is an outage only if it is worded as databases and drivers word one, or if a test statement fails
-too. Names and values in a message are no evidence.
+too.
 """
 
 from __future__ import annotations
@@ -10,59 +10,18 @@ import asyncio
 import inspect
 import logging
 import re
-from collections.abc import Iterable
-from difflib import SequenceMatcher
 from typing import Any, NamedTuple
 
-__all__ = [
-    "Conflict",
-    "Outage",
-    "Raised",
-    "Refused",
-    "Result",
-    "Target",
-    "error_of",
-    "integers",
-    "is_definite",
-    "is_duplicate",
-    "is_invalid_row",
-    "logger",
-    "may_be_lost_answer",
-    "summary",
-]
+from .errors import is_duplicate, is_outage, is_similar, is_statement_error, summary
+
+__all__ = ["Conflict", "Outage", "Raised", "Refused", "Result", "Target", "error_of", "integers", "logger"]
 
 logger = logging.getLogger("litepost.writer")
 
 Result = dict[str, Any]
 Statement = tuple[str, Any]
 
-_DUPLICATE = re.compile(r"unique constraint|duplicate key|duplicate entry|already exists")
 _SQLITE_CONFLICT = re.compile(r"unique constraint failed: ([^\s.]+)\.(\w+(?:, [^\s.]+\.\w+)*)")
-_INVALID_ROW = re.compile(
-    r"(not null|check) constraint failed|violates (not-null|check) constraint|column '[^']*' cannot be null"
-    r"|doesn't have a default value|check constraint '[^']*' is violated|constraint `[^`]*` failed"
-)
-_STATEMENT = re.compile(
-    r"\bconstraint\b|foreign key|not null|cannot be null|duplicate entry|\bsyntax\b|no such (table|column|function)"
-    r"|no column named|unknown column|(relation|column|table) .* (does not|doesn't) exist|invalid input|too long"
-    r"|out of range|incorrect \w+ value|datatype mismatch|binding parameter|cannot store|generated column"
-)
-# The database answered, and executed nothing.
-_BUSY = re.compile(
-    r"(database|database table|schema) is (locked|busy)|sqlite_(busy|locked|full|readonly)|deadlock (detected|found)"
-    r"|lock (wait )?timeout|could not serialize|too many (requests|clients|connections)|rate limit(ed| exceeded)"
-    r"|read.?only (database|transaction|option|mode)|disk (is )?full|no space left"
-    r"|system is (starting up|shutting down)|table '[^']*' is full|got error 28\b|disk quota|out of memory"
-    r"|(project|database|db) size( limit|$)|disk image is malformed|maximum value of sequence"
-)
-_UNREACHABLE = re.compile(
-    r"connection (was |is |already )?(refused|reset|closed|lost|aborted|failed|error|timeout)|broken pipe"
-    r"|(^|: |(connection|connect|read|request|operation|error) )timed out"
-    r"|(lost|closed the|terminating) connection|(not|n't|to) connect\b|gone away|(host|network) is unreachable"
-    r"|no route to|(service|temporarily) unavailable|bad gateway|gateway time.?out|disk i/o"
-    r"|\b(http|status|code|error)\W{0,3}(429|502|503|504)\b"
-)
-_NETWORK_WORD = re.compile(r"timed?.?out|connect|reset|unavailable|unreachable|network|socket|\beof\b|\b5\d\d\b")
 _NETWORK_ERRORS = (ConnectionError, TimeoutError, asyncio.TimeoutError)
 # Compared by name, so that the hosts of other writers need not import `litepost.compat`.
 _TURSO_WRITER = ("litepost.compat._turso", "TursoWriter")
@@ -113,45 +72,6 @@ def integers(result: Result) -> list[int] | None:
         return None
 
 
-def summary(error: str, args: Any = ()) -> str:
-    """The error in lower case, without the statement that some drivers append, and without phrases from ``args``."""
-    values: Iterable[object] = args.values() if hasattr(args, "values") else args
-    for value in values:
-        if isinstance(value, str) and " " in value.strip() and value != error:
-            error = error.replace(value, "?")
-    return re.split(r"\n|\[sql:|insert into", error.strip().lower(), maxsplit=1)[0]
-
-
-def is_duplicate(error: str, args: Any = ()) -> bool:
-    """Whether a unique index refused the row."""
-    return bool(_DUPLICATE.search(summary(error, args)))
-
-
-def is_invalid_row(error: str, args: Any = ()) -> bool:
-    """Whether a NOT NULL or CHECK constraint refused the row."""
-    return bool(_INVALID_ROW.search(summary(error, args)))
-
-
-def is_definite(error: str) -> bool:
-    """Whether the error is the database's own answer, so that the statement was not executed."""
-    return is_duplicate(error) or bool(_STATEMENT.search(summary(error)) or _BUSY.search(summary(error)))
-
-
-def may_be_lost_answer(error: str) -> bool:
-    """Whether the error may mean that a statement was executed and its answer was lost."""
-    text = summary(error)
-    return not is_definite(error) and bool(_UNREACHABLE.search(text) or _NETWORK_WORD.search(text))
-
-
-def _is_outage(error: str, args: Any = ()) -> bool:
-    text = summary(error, args)
-    return bool(_BUSY.search(text) or _UNREACHABLE.search(text)) and not _STATEMENT.search(text)
-
-
-def _is_similar(one: str, other: str) -> bool:
-    return SequenceMatcher(None, summary(one)[:200], summary(other)[:200]).ratio() > 0.6
-
-
 class Target:
     """The database behind a writer."""
 
@@ -185,9 +105,9 @@ class Target:
                 (result,) = await self.write([(_FAILING_QUERY, [])])
             except (Raised, Outage) as error:
                 # Anything else may be an outage, so the next batch asks again.
-                self.raises = bool(_STATEMENT.search(summary(str(error)))) or None
+                self.raises = is_statement_error(str(error)) or None
             else:
-                self.raises = False if result.get("ok") or not _is_outage(error_of(result)) else None
+                self.raises = False if result.get("ok") or not is_outage(error_of(result)) else None
         return self.raises is not False
 
     async def write(self, statements: list[Statement], *, stop_at_error: bool = False) -> list[Result]:
@@ -226,7 +146,7 @@ class Target:
             except Raised as error:
                 results += [{"ok": False, "error": str(error)}] * len(rest)
         for (_, args), result in zip(statements, results, strict=True):
-            if not result.get("ok") and _is_outage(error_of(result), args):
+            if not result.get("ok") and is_outage(error_of(result), args):
                 raise Outage(error_of(result))
         return results
 
@@ -235,21 +155,21 @@ class Target:
 
         ``args`` are the statement's values, and ``probe`` is a write like it that affects no row.
         """
-        if _is_outage(error, args):
+        if is_outage(error, args):
             raise Outage(error)
-        if _STATEMENT.search(summary(error, args)) or is_duplicate(error, args):
+        if is_statement_error(error, args) or is_duplicate(error, args):
             return
         is_refused = False
         if probe:
             (result,) = await self.ask([(probe, [])])
             if result.get("ok"):
                 return
-            is_refused = _is_similar(error, error_of(result))
+            is_refused = is_similar(error, error_of(result))
         (result,) = await self.ask([("SELECT 1", [])])
         if result.get("ok"):
             self.answers_queries = True
         # A writer that takes no queries at all refuses this one in other words than the statement.
-        elif self.answers_queries or _is_similar(error, error_of(result)):
+        elif self.answers_queries or is_similar(error, error_of(result)):
             raise Outage(error)
         if is_refused:
             raise Refused(error)

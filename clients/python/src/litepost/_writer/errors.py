@@ -1,0 +1,95 @@
+"""Classifies a writer's errors, which are only texts.
+
+Invariant: names and values in a message are no evidence.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from difflib import SequenceMatcher
+from typing import Any
+
+__all__ = [
+    "is_definite",
+    "is_duplicate",
+    "is_invalid_row",
+    "is_outage",
+    "is_similar",
+    "is_statement_error",
+    "may_be_lost_answer",
+    "summary",
+]
+
+_DUPLICATE = re.compile(r"unique constraint|duplicate key|duplicate entry|already exists")
+_INVALID_ROW = re.compile(
+    r"(not null|check) constraint failed|violates (not-null|check) constraint|column '[^']*' cannot be null"
+    r"|doesn't have a default value|check constraint '[^']*' is violated|constraint `[^`]*` failed"
+)
+_STATEMENT = re.compile(
+    r"\bconstraint\b|foreign key|not null|cannot be null|duplicate entry|\bsyntax\b|no such (table|column|function)"
+    r"|no column named|unknown column|(relation|column|table) .* (does not|doesn't) exist|invalid input|too long"
+    r"|out of range|incorrect \w+ value|datatype mismatch|binding parameter|cannot store|generated column"
+)
+# The database answered, and executed nothing.
+_BUSY = re.compile(
+    r"(database|database table|schema) is (locked|busy)|sqlite_(busy|locked|full|readonly)|deadlock (detected|found)"
+    r"|lock (wait )?timeout|could not serialize|too many (requests|clients|connections)|rate limit(ed| exceeded)"
+    r"|read.?only (database|transaction|option|mode)|disk (is )?full|no space left"
+    r"|system is (starting up|shutting down)|table '[^']*' is full|got error 28\b|disk quota|out of memory"
+    r"|(project|database|db) size( limit|$)|disk image is malformed|maximum value of sequence"
+)
+_UNREACHABLE = re.compile(
+    r"connection (was |is |already )?(refused|reset|closed|lost|aborted|failed|error|timeout)|broken pipe"
+    r"|(^|: |(connection|connect|read|request|operation|error) )timed out"
+    r"|(lost|closed the|terminating) connection|(not|n't|to) connect\b|gone away|(host|network) is unreachable"
+    r"|no route to|(service|temporarily) unavailable|bad gateway|gateway time.?out|disk i/o"
+    r"|\b(http|status|code|error)\W{0,3}(429|502|503|504)\b"
+)
+_NETWORK_WORD = re.compile(r"timed?.?out|connect|reset|unavailable|unreachable|network|socket|\beof\b|\b5\d\d\b")
+
+
+def summary(error: str, args: Any = ()) -> str:
+    """The error in lower case, without the statement that some drivers append, and without phrases from ``args``."""
+    values: Iterable[object] = args.values() if hasattr(args, "values") else args
+    for value in values:
+        if isinstance(value, str) and " " in value.strip() and value != error:
+            error = error.replace(value, "?")
+    return re.split(r"\n|\[sql:|insert into", error.strip().lower(), maxsplit=1)[0]
+
+
+def is_duplicate(error: str, args: Any = ()) -> bool:
+    """Whether a unique index refused the row."""
+    return bool(_DUPLICATE.search(summary(error, args)))
+
+
+def is_invalid_row(error: str, args: Any = ()) -> bool:
+    """Whether a NOT NULL or CHECK constraint refused the row."""
+    return bool(_INVALID_ROW.search(summary(error, args)))
+
+
+def is_statement_error(error: str, args: Any = ()) -> bool:
+    """Whether the database has found fault with the statement or its values."""
+    return bool(_STATEMENT.search(summary(error, args)))
+
+
+def is_definite(error: str) -> bool:
+    """Whether the error is the database's own answer, so that the statement was not executed."""
+    return is_duplicate(error) or bool(_STATEMENT.search(summary(error)) or _BUSY.search(summary(error)))
+
+
+def may_be_lost_answer(error: str) -> bool:
+    """Whether the error may mean that a statement was executed and its answer was lost."""
+    text = summary(error)
+    return not is_definite(error) and bool(_UNREACHABLE.search(text) or _NETWORK_WORD.search(text))
+
+
+def is_outage(error: str, args: Any = ()) -> bool:
+    """Whether the error is worded as databases and drivers word an outage."""
+    text = summary(error, args)
+    return bool(_BUSY.search(text) or _UNREACHABLE.search(text)) and not _STATEMENT.search(text)
+
+
+def is_similar(one: str, other: str) -> bool:
+    """Whether two errors probably have one cause."""
+    return SequenceMatcher(None, summary(one)[:200], summary(other)[:200]).ratio() > 0.6
