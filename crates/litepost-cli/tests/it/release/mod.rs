@@ -1,6 +1,7 @@
 //! Compatibility with earlier releases: their files open whole, and their interfaces remain.
 
 mod data;
+mod eighth;
 mod fifth;
 mod fourth;
 mod http;
