@@ -16,7 +16,7 @@ use crate::shell::{command, root, run as sh, target};
 use crate::summary::Summary;
 
 /// The commit of the last release.
-const RELEASE: &str = "0742ef85";
+const RELEASE: &str = "b07e88db";
 
 /// The libraries that are unpublished, or documented as outside semantic versioning. What others re-export from them is checked.
 const EXEMPT: [&str; 6] =
