@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import sqlite3
 import uuid
@@ -47,6 +48,20 @@ def tx(conn: sqlite3.Connection) -> sqlite3.Connection:
     """A connection with a transaction open."""
     conn.execute("INSERT INTO orders (total) VALUES (1)")
     return conn
+
+
+@pytest.fixture
+def pauses(monkeypatch: pytest.MonkeyPatch) -> list[float]:
+    """Makes ``asyncio.sleep`` return at once, and collects the seconds that it was asked for."""
+    seconds: list[float] = []
+    sleep = asyncio.sleep
+
+    async def record(delay: float) -> None:
+        seconds.append(delay)
+        await sleep(0)
+
+    monkeypatch.setattr(asyncio, "sleep", record)
+    return seconds
 
 
 @pytest.fixture(scope="session")

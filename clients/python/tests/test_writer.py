@@ -429,7 +429,7 @@ def offline(writer: Writer, *batch: Any, **options: Any) -> None:
             raise ConnectionError
 
     writer.before = refuse
-    assert kinds(deliver(batch[0], writer, batch[1], **options))[-1] == "unavailable"
+    assert kinds(deliver(batch[0], writer, batch[1], **options))[-1] in ("deferred", "unavailable")
     writer.before = lambda _: None
 
 

@@ -6,6 +6,7 @@ has the row; a failure is believed only if every earlier one of its call is sett
 
 from __future__ import annotations
 
+import contextlib
 import math
 import re
 import time
@@ -48,6 +49,10 @@ _OK: dict[str, Any] = {"ok": True}
 _DEFERRED: dict[str, Any] = {"deferred": True}
 
 
+class _CallFailed(Exception):
+    """A call has failed, perhaps by chance. The batch ends, and the relay offers the rest again."""
+
+
 class Destination:
     """What the batches of one connection share."""
 
@@ -73,7 +78,7 @@ class Destination:
 
     def warn_of_repeats(self, call: list[Entry]) -> None:
         """Logs the statements that are sent again although that may change the result. An outage logs them once."""
-        unsafe = [entry for entry in call if entry.doubtful and not (entry.rebuilds or _is_harmless_to_repeat(entry))]
+        unsafe = [entry for entry in call if entry.doubtful and not (entry.rebuilds or entry.is_harmless_to_repeat)]
         if not unsafe:
             return
         first, more = unsafe[0].event, f", and {len(unsafe) - 1} later ones" if unsafe[1:] else ""
@@ -112,7 +117,7 @@ class Delivery:
         self._repair = Repair(self._target, self._context)
         self._is_down = False
         self.pause_s = 0.0
-        """How long to wait before answering, because every pending statement waits for an earlier table."""
+        """How long to wait before answering: after a failed call, or if every statement waits for an earlier table."""
 
     async def run(self) -> list[dict[str, Any]]:
         """One outcome per entry."""
@@ -129,6 +134,9 @@ class Delivery:
                 await self._make(call)
                 if any(entry.done or entry.failure for entry in call.entries):
                     self._destination.is_failing = False
+                    self._target.resends.note_progress()
+        except _CallFailed:
+            pass
         except Outage as outage:
             self._numbers.after_outage()
             order.outage = str(outage)
@@ -206,7 +214,7 @@ class Delivery:
         reached: dict[str, float] = {}
         for part in self._parts.values():
             # An outage can end during a call, and a writer that continues would then apply only the later tables.
-            if call.entries and self._destination.order.outage:
+            if call.entries and (self._destination.order.outage or self._target.resends.may_be_outage):
                 break
 
             entries = part.entries
@@ -234,6 +242,9 @@ class Delivery:
         self._destination.warn_of_repeats(entries)
         if await self._destination.arrivals.check(entries):
             self._journal.record(entries)
+            if self._target.resends.needs_extra_call:
+                with contextlib.suppress(Raised, Outage):
+                    await self._target.write([("SELECT 1", [])])
             return
         if repeated := await self._repair.repeated(entries):
             settled = [self._settle(entry, {"error": error}) for entry, error in repeated]
@@ -254,12 +265,19 @@ class Delivery:
         # A trigger or a cascade may relate the tables. In a db_dir, the others do not wait for a rejected table.
         stop_at_error = not self._journal.has_db_dir and call.spans_tables()
 
+        if self._target.resends.continues_outage is None:
+            self._target.resends.continues_outage = self._journal.is_in_memory or bool(self._journal.states(sent[:1]))
+
         self._note_updates(call)
         # The journal describes the state in case the answer never comes.
         self._journal.record(sent, sending=True)
         try:
             results = await self._target.write(statements, stop_at_error=stop_at_error)
+        except Outage as outage:
+            self._end_batch_if_resent(sent, str(outage))
+            raise
         except Raised as error:
+            self._end_batch_if_resent(sent, str(error))
             results, is_known = [{"ok": False, "error": str(error), "code": "exception"}] * len(sent), False
             destination.is_searching |= not may_be_lost_answer(str(error))
             if is_definite(str(error)):
@@ -271,6 +289,7 @@ class Delivery:
                 self._journal.record(sent)
                 self._context.confirmed.extend(call.statements)
                 destination.call_size = min(destination.call_size * 2, _CALL_MAX)
+                self._target.resends.note_confirmed_call(len(sent))
                 return
             is_known = not any(may_be_lost_answer(error_of(result)) for result in results if not result.get("ok"))
             self._target.reports_each |= any(
@@ -284,6 +303,21 @@ class Delivery:
             self._journal.record(sent)
             raise
         self._journal.record(sent)
+
+    def _end_batch_if_resent(self, sent: list[Entry], error: str) -> None:
+        """Ends the batch with an exception, if the call for which the writer has raised is simply to be sent again."""
+        if not (resend := self._target.resends.after_failed_call(sent, error)):
+            return
+
+        # A single statement that the database has refused was not executed. Otherwise the journal keeps its doubts.
+        if len(sent) == 1 and is_definite(error):
+            self._journal.record(sent)
+        if resend.restarts_at_one:
+            self._destination.call_size = 1
+        self.pause_s = resend.pause_s
+
+        # The relay restarts the writer during an outage, and would take a deferred batch for the outage's end.
+        raise Outage(error) if self._target.resends.continues_outage else _CallFailed
 
     def _note_updates(self, call: Call) -> None:
         changed = call.changed_columns()
@@ -432,11 +466,6 @@ def _statements(entries: list[Entry]) -> list[tuple[str, Any]]:
         else (entry.sql, entry.args.copy())
         for entry in entries
     ]
-
-
-def _is_harmless_to_repeat(entry: Entry) -> bool:
-    shape = entry.effect.shape
-    return shape.is_repeatable or (entry.number is not None and shape.kind == "insert")
 
 
 def _collides(entry: Entry, error: str) -> bool:

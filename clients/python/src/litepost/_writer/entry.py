@@ -68,6 +68,12 @@ class Entry:
         """Whether it will not be sent again."""
         return self.done or self.dropped
 
+    @property
+    def is_harmless_to_repeat(self) -> bool:
+        """Whether executing it twice has the result of executing it once, by its nature or because of its number."""
+        shape = self.effect.shape
+        return shape.is_repeatable or (self.number is not None and shape.kind == "insert")
+
     def reject_as_ambiguous(self) -> None:
         """Makes it a dead letter: executing it may repeat a statement, and skipping it may lose one."""
         finding = (

@@ -11,12 +11,15 @@ from difflib import SequenceMatcher
 from typing import Any
 
 __all__ = [
+    "bind_values",
     "is_definite",
     "is_duplicate",
     "is_invalid_row",
     "is_outage",
     "is_similar",
     "is_statement_error",
+    "is_timeout",
+    "is_transient",
     "may_be_lost_answer",
     "summary",
 ]
@@ -47,12 +50,22 @@ _UNREACHABLE = re.compile(
     r"|\b(http|status|code|error)\W{0,3}(429|502|503|504)\b"
 )
 _NETWORK_WORD = re.compile(r"timed?.?out|connect|reset|unavailable|unreachable|network|socket|\beof\b|\b5\d\d\b")
+# The class of an HTTP client's exception, or a server's status.
+_NETWORK_EXCEPTION = re.compile(
+    r"^\w*(timeout|connect|network|(read|write|ssl\w*|protocol|payload|url|gai)error|incompleteread)\w*:"
+    r"|\b(http|status|code|error)\W{0,3}5\d\d\b"
+)
+_TIMEOUT = re.compile(r"timed?.?out")
+
+
+def bind_values(args: Any) -> Iterable[object]:
+    """The values of positional or named arguments."""
+    return args.values() if hasattr(args, "values") else args
 
 
 def summary(error: str, args: Any = ()) -> str:
     """The error in lower case, without the statement that some drivers append, and without phrases from ``args``."""
-    values: Iterable[object] = args.values() if hasattr(args, "values") else args
-    for value in values:
+    for value in bind_values(args):
         if isinstance(value, str) and " " in value.strip() and value != error:
             error = error.replace(value, "?")
     return re.split(r"\n|\[sql:|insert into", error.strip().lower(), maxsplit=1)[0]
@@ -88,6 +101,17 @@ def is_outage(error: str, args: Any = ()) -> bool:
     """Whether the error is worded as databases and drivers word an outage."""
     text = summary(error, args)
     return bool(_BUSY.search(text) or _UNREACHABLE.search(text)) and not _STATEMENT.search(text)
+
+
+def is_transient(error: str, args: Any = ()) -> bool:
+    """Whether an exception of the writer comes from the network, or from a busy database."""
+    is_network_exception = bool(_NETWORK_EXCEPTION.search(summary(error, args))) and not is_definite(error)
+    return is_network_exception or is_outage(error, args)
+
+
+def is_timeout(error: str) -> bool:
+    """Whether the writer gave up waiting, so that the call may still be running."""
+    return bool(_TIMEOUT.search(summary(error)))
 
 
 def is_similar(one: str, other: str) -> bool:

@@ -10,9 +10,11 @@ import asyncio
 import inspect
 import logging
 import re
+from collections.abc import Awaitable, Callable
 from typing import Any, NamedTuple
 
 from .errors import is_duplicate, is_outage, is_similar, is_statement_error, summary
+from .resend import ResendPolicy
 
 __all__ = ["Conflict", "Outage", "Raised", "Refused", "Result", "Target", "error_of", "integers", "logger"]
 
@@ -80,6 +82,7 @@ class Target:
         # A subclass may override `write_batch`, which must not be bypassed.
         self._can_stop_at_error = (type(writer).__module__, type(writer).__qualname__) == _TURSO_WRITER
         self._keys: dict[str, list[list[str]]] = {}
+        self.resends = ResendPolicy()
         self.answers_queries = False
         """Whether a SELECT has ever succeeded."""
         self.raises: bool | None = None
@@ -135,14 +138,39 @@ class Target:
         # Surplus results, such as those of BEGIN and COMMIT, hide which statement a failure belongs to.
         if not results or (len(results) > count and not all(confirmed)):
             raise Outage(f"write_batch returned {len(results)} results for {count} statements")
+        if any(confirmed):
+            self.resends.note_answer()
         return results[:count]
 
     async def ask(self, statements: list[Statement]) -> list[Result]:
-        """One result for each of our own statements. An exception is a failed result, unless it is an outage."""
+        """One result for each of our own statements. An exception is a failed result, unless it is an outage.
+
+        They are harmless to repeat, so a call that fails by chance is made again.
+        """
+        return await self._collect_results(statements, self._write_with_repeats)
+
+    async def _send_probe(self, sql: str) -> Result:
+        """As ``ask``, for a test of the connection. Its failure is the evidence, so it is not repeated."""
+        (result,) = await self._collect_results([(sql, [])], self.write)
+        return result
+
+    async def _write_with_repeats(self, statements: list[Statement]) -> list[Result]:
+        while True:
+            try:
+                return await self.write(statements)
+            except (Raised, Outage) as error:
+                if (pause_s := self.resends.after_failed_query(str(error))) is None:
+                    raise
+            await asyncio.sleep(pause_s)
+
+    @staticmethod
+    async def _collect_results(
+        statements: list[Statement], write: Callable[[list[Statement]], Awaitable[list[Result]]]
+    ) -> list[Result]:
         results: list[Result] = []
         while rest := statements[len(results) :]:
             try:
-                results += await self.write(rest)
+                results += await write(rest)
             except Raised as error:
                 results += [{"ok": False, "error": str(error)}] * len(rest)
         for (_, args), result in zip(statements, results, strict=True):
@@ -161,11 +189,11 @@ class Target:
             return
         is_refused = False
         if probe:
-            (result,) = await self.ask([(probe, [])])
+            result = await self._send_probe(probe)
             if result.get("ok"):
                 return
             is_refused = is_similar(error, error_of(result))
-        (result,) = await self.ask([("SELECT 1", [])])
+        result = await self._send_probe("SELECT 1")
         if result.get("ok"):
             self.answers_queries = True
         # A writer that takes no queries at all refuses this one in other words than the statement.
@@ -177,7 +205,7 @@ class Target:
     async def is_down(self, probe: str) -> bool:
         """Whether ``probe``, a write that affects no row, meets an outage. No statement has caused it then."""
         try:
-            (result,) = await self.ask([(probe, [])])
+            result = await self._send_probe(probe)
             if not result.get("ok"):
                 await self.rule_out_outage(error_of(result))
         except Outage:
