@@ -10,7 +10,7 @@ import re
 import signal
 import sqlite3
 import uuid
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -27,6 +27,8 @@ REPORTED = ("database is locked", "FOREIGN KEY constraint failed", "try again la
 # The statement always fails, and becomes a dead letter after some attempts.
 FOR_EVER = "refused by a trigger"
 UNKNOWN = ("lost before", "lost after", "killed before", "killed after")
+# A call that is "still running" has timed out, and is executed just before the next call that writes.
+CALL_FAULTS = ("refused", "timed out", "still running", "broken midway")
 
 INSERT = ("INSERT INTO {t} (id, host, v) VALUES (?, ?, ?)", "id host v")
 ADDING = [
@@ -90,10 +92,13 @@ class History:
     expected: dict[str, list[Any]]
     dead: set[int]
     """The statements that fail in order, and become dead letters."""
+    call_failure_rate: float = 0
+    """The share of calls that fail in one of the ways in ``CALL_FAULTS``, whatever their statements."""
 
     @property
     def loses_answers(self) -> bool:
-        return any(fault in UNKNOWN for faults in self.faults.values() for fault in faults)
+        is_lost = (fault in UNKNOWN for faults in self.faults.values() for fault in faults)
+        return self.call_failure_rate > 0 or any(is_lost)
 
     def prepare(self, folder: Path) -> None:
         """Creates the remote database, with the faults that are still to come."""
@@ -101,6 +106,7 @@ class History:
         with contextlib.closing(connect(folder)) as remote:
             remote.executescript(f"PRAGMA journal_mode = WAL; {SCHEMA} {PRESENT}")
         (folder / "writer.json").write_text(json.dumps([self.habit, self.returns_rows]))
+        (folder / "link.json").write_text(json.dumps([self.seed, self.call_failure_rate]))
         for tag, faults in self.faults.items():
             (folder / f"fault-{tag}").write_text(json.dumps(faults))
 
@@ -177,6 +183,10 @@ def generate(seed: int) -> History:
         faults[tag] = [chance.choice(kinds) for _ in range(chance.choice([1, 1, 1, 2]))]
     habit, batch_size = chance.choice([*HABITS, "continues", "continues"]), chance.choice([500, 500, 4])
     return History(seed, inject, habit, returns_rows, batch_size, pushes, faults, expected, dead)
+
+
+def generate_on_bad_link(seed: int) -> History:
+    return replace(generate(seed), call_failure_rate=[0.3, 0.1, 0.5][seed % 3])
 
 
 def value_of(name: str, host: int, tag: int, chance: random.Random) -> Any:
@@ -262,3 +272,49 @@ class Writer:
             if self._kills:
                 os.kill(os.getpid(), signal.SIGKILL)
             raise Killed
+
+
+class ReadTimeout(Exception):
+    """As in httpx, it is no ``TimeoutError``."""
+
+
+class BadLinkWriter(Writer):
+    """Also suffers the failures of whole calls. ``host`` tells the links of one folder apart."""
+
+    def __init__(self, folder: str | Path, host: int | str, kills: str = "") -> None:
+        super().__init__(folder, kills)
+        self._seed, self._failure_rate = json.loads((self._folder / "link.json").read_text())
+        self._host = host
+        # These outlive the process.
+        self._calls = self._folder / f"calls-{host}"
+        self._running = self._folder / f"running-{host}"
+
+    async def write_batch(self, stmts: list[tuple[str, list[Any]]]) -> list[dict[str, Any]]:
+        with self._calls.open("a") as calls:
+            calls.write(".")
+            chance = random.Random(f"{self._seed} {self._host} {calls.tell()}")
+        fault = chance.choice(CALL_FAULTS) if chance.random() < self._failure_rate else ""
+        if fault == "refused":
+            raise ConnectionRefusedError("connection refused")
+
+        is_write = not stmts[0][0].startswith("SELECT")
+        if is_write and self._running.exists():
+            earlier_call = json.loads(self._running.read_text())
+            self._running.unlink()
+            self._execute_unanswered(earlier_call)
+
+        if not fault:
+            return await super().write_batch(stmts)
+        if fault == "broken midway":
+            self._execute_unanswered(stmts[: chance.randint(1, len(stmts))])
+            raise ConnectionResetError("connection reset by peer")
+        if fault == "timed out":
+            self._execute_unanswered(stmts)
+        elif is_write:
+            self._running.write_text(json.dumps(stmts))
+        raise ReadTimeout
+
+    def _execute_unanswered(self, stmts: list[tuple[str, list[Any]]]) -> None:
+        self._unanswered = self._folder / f"unanswered-{uuid.uuid4()}"
+        with contextlib.suppress(sqlite3.Error):
+            self._execute(stmts)

@@ -13,7 +13,7 @@ from types import SimpleNamespace
 import pytest
 
 from litepost._writer import WriterServer, resend
-from test_writer import ADD, ASSIGN, INSERT, Writer, kinds
+from test_writer import ADD, ASSIGN, INSERT, KEYED, Transactional, Writer, kinds
 
 pytestmark = pytest.mark.usefixtures("pauses")
 
@@ -183,6 +183,35 @@ def test_two_timeouts_after_a_restart_use_no_attempt(tmp_path, writer):
     serve(tmp_path, writer, rows(1), max_batches=1)
 
     assert serve(tmp_path, writer, rows(1)) == ["unavailable", "unavailable", "ok"]
+
+
+@pytest.mark.parametrize("between", [[], [sqlite3.OperationalError("database is locked")]], ids=["next", "later"])
+@pytest.mark.parametrize("statements", [rows(1), rows(3), [(KEYED, [0, 0])]], ids=["one", "three", "with a key"])
+@pytest.mark.parametrize("habit", ["continues", "rolls back", "raises"])
+def test_a_call_that_arrives_after_its_lookup_repeats_no_row(tmp_path, writer, habit, statements, between):
+    server = writer if habit == "continues" else Transactional(writer.db)
+    server.raises = habit == "raises"
+    running = []
+    errors = [ReadTimeout(), *between]
+
+    class SlowServer:
+        async def write_batch(self, call):
+            if is_write(call) and errors:
+                running[:] = running or call
+                raise errors.pop(0)
+            while is_write(call) and running:
+                writer.execute(*running.pop(0))
+            return await server.write_batch(call)
+
+    assert serve(tmp_path, SlowServer(), statements)[-1] == "ok"
+    assert writer.column() == list(range(len(statements)))
+
+
+def test_a_conflict_after_a_timeout_is_still_a_dead_letter(tmp_path, writer):
+    writer.execute(KEYED, [1, "other"])
+    fail_writes(writer, [ReadTimeout()])
+
+    assert serve(tmp_path, writer, [(KEYED, [1, "mine"])]) == ["deferred", "dead"]
 
 
 def test_resends_are_logged_once_a_minute_and_without_values(tmp_path, writer, clock, caplog):

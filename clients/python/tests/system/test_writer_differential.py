@@ -25,7 +25,7 @@ import pytest
 import sqloutbox
 
 import histories
-from histories import TABLES, History, Killed, Writer
+from histories import TABLES, BadLinkWriter, History, Killed, Writer
 from litepost import compat
 from litepost._writer import WriterServer
 
@@ -109,6 +109,7 @@ class RelayModel:
 
     def __init__(self, history: History, folder: Path, host: int) -> None:
         self.history, self.folder, self.db_dir = history, folder, folder / f"q{host}"
+        self.host = host
         self.chance = random.Random(history.seed * 10 + host)
         self.pending: dict[str, list[dict[str, Any]]] = {table: [] for table in TABLES}
         self.db_dir.mkdir()
@@ -162,7 +163,7 @@ class RelayModel:
         hello = {"destination": "a.r", "options": {"db_dir": str(self.db_dir), "tables": settings}}
         self.parts, self.is_interrupted = {}, False
         with contextlib.suppress(Killed):
-            asyncio.run(WriterServer(Writer(self.folder)).converse(hello, self.receive, self.send))
+            asyncio.run(WriterServer(BadLinkWriter(self.folder, self.host)).converse(hello, self.receive, self.send))
         self.is_probe = True
         return not any(self.pending.values())
 
@@ -175,8 +176,12 @@ def through_the_host(history: History, folder: Path) -> Path:
     return folder
 
 
-def test_the_host_ends_in_order_unless_an_answer_is_lost(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    for history in map(histories.generate, seeds(100)):
+@pytest.mark.parametrize(("generate", "count"), [(histories.generate, 100), (histories.generate_on_bad_link, 1)])
+@pytest.mark.usefixtures("pauses")
+def test_the_host_ends_in_order_unless_an_answer_is_lost(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, generate: Any, count: int
+) -> None:
+    for history in map(generate, seeds(count)):
         caplog.clear()
         with tempfile.TemporaryDirectory(dir=tmp_path) as folder:
             if not is_in_order(history, through_the_host(history, Path(folder, "litepost"))):
@@ -197,9 +202,9 @@ def through_daemons(history: History, folder: Path, library: Any, command: list[
         history.push(library, host, folder / f"q{host}")
         (folder / f"{host}.toml").write_text(
             f"[app.a]\ndb_dir = 'q{host}'\nflush_interval = 0.01\ntable_flush_threshold = 1\n{retry}\n"
-            f"batch_size = {history.batch_size}\n[app.a.db.r]\nwriter_class = 'histories:Writer'\n"
+            f"batch_size = {history.batch_size}\n[app.a.db.r]\nwriter_class = 'histories:BadLinkWriter'\n"
             f"tables = {list(TABLES)}\ninject_outbox_seq = {str(history.inject).lower()}\n"
-            f"connection = {{ folder = '.', kills = '{kills}' }}\n"
+            f"connection = {{ folder = '.', host = '{host}', kills = '{kills}' }}\n"
         )
     path = os.pathsep.join([str(Path(histories.__file__).parent), os.environ["PYTHONPATH"]])
     env = {**os.environ, "LITEPOST_PYTHON": sys.executable, "PYTHONPATH": path}
@@ -234,9 +239,14 @@ def through_daemons(history: History, folder: Path, library: Any, command: list[
     return folder
 
 
-@pytest.mark.parametrize("seed", seeds(5))
-def test_the_daemon_ends_in_order_whenever_that_of_sqloutbox_does(tmp_path: Path, program: str, seed: int) -> None:
-    history = histories.generate(seed)
+@pytest.mark.parametrize(
+    "history",
+    [*map(histories.generate, seeds(5)), *map(histories.generate_on_bad_link, seeds(1))],
+    ids=lambda history: f"{history.seed}, {history.call_failure_rate:.0%} of calls fail",
+)
+def test_the_daemon_ends_in_order_whenever_that_of_sqloutbox_does(
+    tmp_path: Path, program: str, history: History
+) -> None:
     theirs = contents(through_daemons(history, tmp_path / "sqloutbox", sqloutbox, [sys.executable, "-m", "sqloutbox"]))
     is_right = is_in_order(history, through_daemons(history, tmp_path / "litepost", compat, [program]))
     assert is_right or history.loses_answers or theirs != history.expected, str(history)

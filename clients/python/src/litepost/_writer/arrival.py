@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 
 from .._sql_tokens import unquoted
 from .entry import Entry
+from .errors import is_duplicate
 from .journal import Journal
 from .numbers import Numbers
 from .target import Target, error_of, integers
@@ -59,6 +60,7 @@ class Arrivals:
         is_contested = bool(unrelated) or following in (taken or ()) or any(one.columns == 1 for one in different)
         for entry in set(entries).difference(found):
             entry.doubtful = False
+            entry.was_absent = not is_duplicate(entry.batch_error)
         for comparison in different:
             await self._resolve(comparison.entry, name, is_contested)
         # An earlier statement that is sent again may overwrite a row's values, or delete it.

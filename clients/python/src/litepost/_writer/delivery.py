@@ -333,6 +333,14 @@ class Delivery:
             self._complete(sent, len(results))
             return
 
+        # A conflict may be with the row's own earlier call, so the rows are looked up once more.
+        errors = (error_of(results[at]) for at in failures if sent[at].may_arrive_late)
+        if conflict := next(filter(is_duplicate, errors), None):
+            await self._repair.confirm(sent, results)
+            _note_doubts(sent, is_known, conflict)
+            _note_doubts([entry for entry in sent if entry.may_arrive_late], False, conflict)
+            return
+
         def is_culprit(at: int) -> bool:
             # A writer that uses one transaction fails every statement, and an exception names none.
             return len(sent) == 1 or (bool(results[at - 1].get("ok")) if at else len(failures) < len(results))

@@ -41,6 +41,8 @@ class Entry:
     """It may have been executed."""
     checked: bool = False
     """Since it was last sent, no other row was found to have its number."""
+    was_absent: bool = False
+    """Its numbered row was not found after a call that had lost its answer."""
     has_twin: bool = False
     """It lost its number to a similar row, which is its own if their unique keys conflict."""
     updated: bool = False
@@ -67,6 +69,11 @@ class Entry:
     def is_settled(self) -> bool:
         """Whether it will not be sent again."""
         return self.done or self.dropped
+
+    @property
+    def may_arrive_late(self) -> bool:
+        """Whether its row was not found, although the call that sent it may still have been running."""
+        return self.was_absent and self.number is not None and not (self.done or self.failure)
 
     @property
     def is_harmless_to_repeat(self) -> bool:

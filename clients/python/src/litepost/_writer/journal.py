@@ -114,7 +114,9 @@ class State(NamedTuple):
 
 
 def _flags(entry: Entry) -> int:
-    flags = entry.doubtful * _DOUBTFUL + entry.inherited * _INHERITED + entry.failed * _FAILED
+    flags = (
+        (entry.doubtful or entry.may_arrive_late) * _DOUBTFUL + entry.inherited * _INHERITED + entry.failed * _FAILED
+    )
     return flags + entry.updated * _UPDATED + entry.rebuilds * _REBUILDS + entry.dropped * _DROPPED
 
 

@@ -90,6 +90,7 @@ class Numbers:
             if self.is_readable(entry.insert.name):
                 self._tables[entry.insert.name].has_collided = True
         entry.number, entry.doubtful, entry.inherited, entry.checked = None, False, False, False
+        entry.was_absent = False
         entry.collisions += 1
 
     async def prepare(self, entries: list[Entry]) -> None:
