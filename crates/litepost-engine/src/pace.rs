@@ -5,10 +5,12 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures_util::{FutureExt as _, future};
 use litepost_core::{Event, LogChunk, Seq};
 
 use crate::clock;
 use crate::reader::{ReadError, ReaderHandle};
+use crate::table_gate::TableGate;
 
 /// How often a lane reads the log, and how long it waits to fill a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,12 +63,13 @@ fn company(chunk: &LogChunk, after: Seq) -> usize {
     chunk.events().iter().filter(|event| event.seq > after).count()
 }
 
-/// Reads the next chunk, with the waits that `pace` asks for.
+/// Reads the next chunk, with the waits that `pace` asks for. A later table can end the wait for a full batch.
 pub(crate) async fn read(
     reader: &ReaderHandle,
     after: Seq,
     pace: Option<PollingPolicy>,
     looked: Option<LastRead>,
+    table_gate: Option<Arc<dyn TableGate>>,
 ) -> Result<Arc<LogChunk>, ReadError> {
     let Some(pace) = pace else { return reader.read(after, false).await };
     if let Some(looked) = looked
@@ -86,8 +89,13 @@ pub(crate) async fn read(
         if left.is_zero() {
             break;
         }
-        tokio::time::sleep(left.min(pace.interval)).await;
+        let flush_request =
+            table_gate.as_ref().map_or_else(|| future::pending().boxed(), |gate| gate.flush_requested());
+        let must_flush = tokio::time::timeout(left.min(pace.interval), flush_request).await.is_ok();
         chunk = reader.read(after, true).await?;
+        if must_flush {
+            break;
+        }
     }
     Ok(chunk)
 }

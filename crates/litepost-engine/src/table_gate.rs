@@ -33,6 +33,13 @@ pub trait TableGate: Send + Sync {
         stopping: &'a CancellationToken,
     ) -> BoxFuture<'a, Result<usize, Unavailable>>;
 
+    /// Makes the earlier tables stop waiting to fill their batches, because their `table_max_wait` would add to this table's. It
+    /// reaches only the lanes that are waiting now, so a lane repeats it for as long as it is held up.
+    fn request_flush(&self);
+
+    /// Returns when a later table requests a flush.
+    fn flush_requested(&self) -> BoxFuture<'_, ()>;
+
     /// Whether a drain must leave the lane's remaining events for the next run.
     fn ends_drain(&self) -> bool;
 

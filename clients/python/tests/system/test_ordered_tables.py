@@ -193,3 +193,14 @@ def test_a_missing_key_is_a_warning_that_changes_no_exit_status(shop, ordered, t
         done = shop.run(*arguments)
         assert (done.returncode, "ordered_tables" in done.stderr) == (0, warns)
     assert "ordered_tables" not in shop.run("doctor").stdout
+
+
+@both_kinds
+def test_a_table_does_not_wait_for_an_earlier_one_to_fill_its_batch(shop):
+    shop.configure(tables="[{ name = 'customers', table_max_wait = '1h' }, 'payments']")
+    shop.start()
+    sign_up(shop, [1])
+
+    until(lambda: shop.count("payments"))
+    shop.wait_for_delivery(TABLES)
+    shop.assert_exact()

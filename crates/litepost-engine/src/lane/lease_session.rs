@@ -212,7 +212,8 @@ impl<'a> LeaseSession<'a> {
             }
             PipelineAction::Read { after } => {
                 let (reader, pace, looked) = (self.task.reader.of(&self.identity), self.task.pace, self.looked);
-                self.reading = Some(async move { pace::read(&reader, after, pace, looked).await }.boxed());
+                let table_gate = self.task.table_gate.clone();
+                self.reading = Some(async move { pace::read(&reader, after, pace, looked, table_gate).await }.boxed());
             }
             PipelineAction::Fetch { seqs } => {
                 let (reader, writer) = (self.task.reader.of(&self.identity), self.task.writer.clone());
@@ -377,6 +378,11 @@ impl<'a> LeaseSession<'a> {
         let (outcomes, unsent) = screened.merge_outcomes(answer.outcomes);
         if was_sent {
             self.notices.note_outcomes(&outcomes, || self.pipeline.in_flight_events(answer.id));
+        }
+        if let Some(gate) = &self.task.table_gate
+            && outcomes.iter().all(|outcome| *outcome == Outcome::Deferred)
+        {
+            gate.request_flush();
         }
         self.pipeline.screened_outcomes(answer.id, outcomes, unsent, clock::now(), &mut rng::chance);
         for error_code in self.pipeline.take_repairs() {

@@ -26,6 +26,8 @@ pub(super) enum WaitScope {
     AllTables,
     /// A writer's host waits for the others itself, because they can share a call.
     FinishedTables,
+    /// The same outside a drain, where no table finishes. The gate only passes on flush requests.
+    NoTables,
 }
 
 #[derive(Clone)]
@@ -78,6 +80,16 @@ impl EarlierTables {
         scope: WaitScope,
     ) -> Self {
         Self { destination, later_table, files, scope, stalls: Mutex::default() }
+    }
+
+    pub(super) fn admits_everything(&self) -> bool {
+        self.scope == WaitScope::NoTables
+    }
+
+    pub(super) fn request_flush(&self) {
+        for file in &self.files {
+            file.flush_requests(&self.destination).notify_waiters();
+        }
     }
 
     /// Decides how many of `statements` may be sent: the leading ones that are older than every earlier table's first

@@ -12,7 +12,7 @@ use litepost::sqloutbox::{TableBacklog, TableBacklogReader};
 use litepost_core::{Millis, Seq, Unavailable};
 use litepost_engine::{DrainOutcome, LaneId, LaneReport};
 use litepost_store::status;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 use super::lock;
 use crate::clock;
@@ -88,6 +88,7 @@ pub(in crate::relay) struct TableFile {
     pub(super) table: String,
     pub(super) progress: watch::Sender<FileProgress>,
     reads: Mutex<BacklogReads>,
+    flush_requests: Mutex<HashMap<Arc<str>, Arc<Notify>>>,
 }
 
 impl TableFile {
@@ -97,6 +98,7 @@ impl TableFile {
             table: path.file_stem().unwrap_or_default().to_string_lossy().into_owned(),
             progress: watch::Sender::default(),
             reads: Mutex::default(),
+            flush_requests: Mutex::default(),
         }
     }
 
@@ -148,6 +150,11 @@ impl TableFile {
             update(lane_progress);
             *lane_progress != previous_progress
         });
+    }
+
+    /// The signal with which the destination's later tables end this table's wait for a full batch.
+    pub(super) fn flush_requests(&self, destination: &Arc<str>) -> Arc<Notify> {
+        Arc::clone(lock(&self.flush_requests).entry(Arc::clone(destination)).or_default())
     }
 
     /// Whether a read that began after `instant` has found no pending statement as old as `created_at`. Blocks.

@@ -109,6 +109,7 @@ impl LaneGate {
                 return error.map(unsent_outage).map_or(Ok(()), Err);
             }
 
+            self.request_flush();
             let paused_at = clock::mono();
             let total_waited_ms = paused_at.since(began_at);
             // If another relay delivers the earlier table, `changes` shows no progress, so it has to be polled.
@@ -161,6 +162,10 @@ impl TableGate for LaneGate {
         stop: &'a CancellationToken,
     ) -> BoxFuture<'a, Result<usize, Unavailable>> {
         Box::pin(async move {
+            if self.earlier_tables.admits_everything() {
+                return Ok(events.len());
+            }
+
             let statements = self.record_offer(events);
             match self.check_admission(&statements, /* waited_ms */ 0).await? {
                 Admission::Granted { count, finished_tables } => {
@@ -170,6 +175,15 @@ impl TableGate for LaneGate {
                 Admission::Blocked(blocker) => self.wait_for_admission(blocker, statements, stop).await.map(|()| 0),
             }
         })
+    }
+
+    fn request_flush(&self) {
+        self.earlier_tables.request_flush();
+    }
+
+    fn flush_requested(&self) -> BoxFuture<'_, ()> {
+        let (destination, _) = &self.lane;
+        Box::pin(self.file.flush_requests(destination).notified_owned())
     }
 
     fn ends_drain(&self) -> bool {
