@@ -79,3 +79,4 @@ mod variables;
 mod verify;
 mod watch;
 mod webhook;
+mod writer_pattern;

@@ -111,7 +111,8 @@ pub(crate) fn build(
         Ok(factory) => {
             problems.extend(unknown_message_limit(kind, &settings, target));
             let fingerprint = fingerprint(kind, &settings);
-            let factory = rotation::with_secret_rotation(kind, settings, &target.connection, factory);
+            let factory = writer::factory_for_pattern(app, target, context.folder, problems)
+                .unwrap_or_else(|| rotation::with_secret_rotation(kind, settings, &target.connection, factory));
             let factory = super::conceal::with_masked_secrets(name, &target.connection, factory);
             Some(super::expressions::apply((factory, fingerprint), name, &target.expressions, problems))
         }

@@ -2,15 +2,54 @@
 //!
 //! Called by `connection.rs`. Invariant: afterwards every table says whether its rows carry `outbox_seq`.
 
-use litepost_core::Ordering;
+use std::path::Path;
+use std::sync::Arc;
+
+use futures_util::future::BoxFuture;
+use litepost::location::PathPattern;
 use litepost_core::pipeline::OnDead;
+use litepost_core::{Ordering, Unavailable, UnavailableKind};
 
 use super::build_context::BuildContext;
 use super::keys::DeliveryKeys;
 use super::problem::ConfigProblem;
 use super::spec::{AppSpec, TableSpec, TargetSpec};
 use super::words::Dedupe;
-use crate::sink::SinkSettings;
+use crate::sink::{Sink, SinkContext, SinkFactory, SinkSettings};
+
+const PATTERN_PROBLEM: &str = "a writer_class cannot serve a pattern in database, so nothing is delivered to it";
+const PATTERN_HINT: &str = "replace writer_class with a built-in type, such as \"sqlite\", \"libsql\" or \"postgres\"";
+
+/// Stands in for the writer of a pattern, whose journal would have to belong to one outbox. Its events stay pending.
+struct PatternWriter;
+
+impl SinkFactory for PatternWriter {
+    fn connect<'a>(&'a self, _: &'a SinkContext) -> BoxFuture<'a, Result<Box<dyn Sink>, Unavailable>> {
+        // With another kind, `litepost run` would refuse to start, and the other destinations would stop too.
+        Box::pin(async { Err(Unavailable::new(UnavailableKind::Server, format!("{PATTERN_PROBLEM}; {PATTERN_HINT}"))) })
+    }
+}
+
+/// If `target` is a `writer_class` and the app's `database` is a pattern, warns, and returns a factory that gives the reason.
+pub(super) fn factory_for_pattern(
+    app: &AppSpec,
+    target: &TargetSpec,
+    folder: &Path,
+    problems: &mut Vec<ConfigProblem>,
+) -> Option<Arc<dyn SinkFactory>> {
+    let writer_class = target.writer_class.as_ref()?;
+    let database =
+        app.database_file().filter(|setting| PathPattern::new(folder, Path::new(&setting.value)).is_some())?;
+
+    problems.push(
+        ConfigProblem::warning(&writer_class.key, format!("{}: {PATTERN_PROBLEM}", writer_class.key))
+            .at(writer_class.span.clone())
+            .label("needs one database or a db_dir")
+            .also(database.span.clone(), "this is a pattern")
+            .hint(PATTERN_HINT),
+    );
+    Some(Arc::new(PatternWriter))
+}
 
 /// Adds the outbox's location, the tables' layout, the environment and the defaults to the `settings` of a
 /// `writer_class`. `None` if the target asks for a deduplication that its writer cannot do, which is reported.
