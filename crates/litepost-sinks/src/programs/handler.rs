@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use litepost_connect::hidden::Redacted;
 use litepost_connect::settings;
@@ -21,7 +22,7 @@ use serde::Deserialize;
 use super::host::{CallReply, HandlerProcess};
 use super::pool::{BorrowedProcess, PoolSpec, ProcessPool};
 use super::wire::CallArgument;
-use super::{LaunchSpec, wire, writer};
+use super::{LaunchSpec, stale, wire, writer};
 use crate::shared::encode::{self, Format};
 use crate::sink::{Batch, DeliveryPreview, Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
 
@@ -37,10 +38,6 @@ pub(crate) const HANDLER: SinkType = SinkType {
 
 /// How long a call waits for its turn to run alone before it is deferred, so that a stop is not delayed.
 const TURN_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// From this attempt on, an event's failure is blamed on its process too. Consecutive failures of a process would not
-/// show a stale connection, because jobs that do not use it succeed in between.
-const MIN_ATTEMPT_FOR_RESTART: u32 = 3;
 
 /// Starts the program of the application's own `litepost` package.
 const NODE_HOST: &str = "import('litepost/handler').then(host => host.serve(), error => { \
@@ -278,8 +275,9 @@ struct HandlerSink {
 
 impl HandlerSink {
     /// A list of several events that fails is deferred, and the relay then sends parts of it.
-    async fn call_with_list(&self, events: &[EventRef]) -> Outcome {
-        match self.call(CallArgument::List(events, &self.retries)).await {
+    async fn call_with_list(&mut self, events: &[EventRef]) -> Outcome {
+        let retries = self.retries.clone();
+        match self.call(CallArgument::List(events, &retries)).await {
             Outcome::Rejected(rejection) if events.len() > 1 => {
                 // Only the code is logged, because the message may quote a payload.
                 let destination = &self.context.destination;
@@ -292,7 +290,7 @@ impl HandlerSink {
     }
 
     /// Calls the handler. An event whose process once ended during several calls runs alone, to find the cause.
-    async fn call(&self, argument: CallArgument<'_>) -> Outcome {
+    async fn call(&mut self, argument: CallArgument<'_>) -> Outcome {
         let was_interrupted =
             matches!(argument.events(), [event] if self.pool.lock_interrupted_ids().contains(&event.id));
         let outcome = match &self.process {
@@ -300,7 +298,14 @@ impl HandlerSink {
                 self.call_alone(argument).await
             }
             ProcessAssignment::Own(borrowed) | ProcessAssignment::PerCall(Some(Ok(borrowed))) => {
-                self.call_in_process(&borrowed.process, argument).await
+                let outcome = self.call_in_process(&borrowed.process, argument).await;
+                if stale::suggests_stale_connection(&outcome, argument)
+                    && let Some(successor) =
+                        stale::replace_process(&self.pool, &borrowed.process, &self.context).boxed().await
+                {
+                    self.process = ProcessAssignment::Own(successor);
+                }
+                outcome
             }
             ProcessAssignment::PerCall(Some(Err(outage))) => Outcome::Unavailable(outage.clone().unsent()),
             ProcessAssignment::PerCall(None) | ProcessAssignment::Closed => Outcome::Deferred,
@@ -324,12 +329,7 @@ impl HandlerSink {
             {
                 Outcome::Rejected(Rejection { retry: RetryHint::Hold, ..rejection })
             }
-            CallReply::Outcome(outcome) => {
-                if suggests_stale_connection(&outcome, argument) {
-                    self.pool.replace_stale(process);
-                }
-                outcome
-            }
+            CallReply::Outcome(outcome) => outcome,
             // The process has worked before, or a reload has ended it, so another one can take the call.
             CallReply::Unsent if process.has_had_several_calls() || process.is_outdated() => Outcome::Deferred,
             CallReply::Unsent => {
@@ -368,7 +368,7 @@ impl HandlerSink {
     }
 
     /// Calls the handler once per event, until one is not delivered or the time is up. The remaining ones are deferred.
-    async fn call_each(&self, events: &[EventRef]) -> Vec<Outcome> {
+    async fn call_each(&mut self, events: &[EventRef]) -> Vec<Outcome> {
         let mut outcomes = vec![Outcome::Deferred; events.len()];
 
         // The relay sends one event, unless an embedding program has wrapped the factory.
@@ -380,18 +380,6 @@ impl HandlerSink {
             }
         }
         outcomes
-    }
-}
-
-/// Whether a new process might succeed, because the handler may connect to its service only when it is imported.
-fn suggests_stale_connection(outcome: &Outcome, argument: CallArgument<'_>) -> bool {
-    match outcome {
-        Outcome::Unavailable(_) => true,
-        // This excludes `Permanent` and `Retry`, which the handler raises on purpose.
-        Outcome::Rejected(Rejection { retry: RetryHint::Policy, retry_after_ms: None, .. }) => {
-            argument.attempt().is_some_and(|attempt| attempt >= MIN_ATTEMPT_FOR_RESTART)
-        }
-        _ => false,
     }
 }
 

@@ -67,9 +67,12 @@ pub(super) struct HandlerProcess {
     requests: mpsc::UnboundedSender<HostRequest>,
     task: JoinHandle<()>,
     call_count: AtomicU64,
+    running_count: watch::Sender<usize>,
     reloads: watch::Receiver<()>,
     is_retired: Arc<AtomicBool>,
     started_at: Instant,
+    /// When it was last kept despite failures, because it was busy. Locked while that is decided.
+    pub(super) kept_at: tokio::sync::Mutex<Option<Instant>>,
     /// The wall time before its code was loaded.
     pub(super) launched_at: Millis,
     /// See [`wire::ProgramCapabilities::confirms_late_calls`].
@@ -113,9 +116,11 @@ impl HandlerProcess {
             requests,
             task,
             call_count: AtomicU64::new(0),
+            running_count: watch::Sender::new(0),
             reloads,
             is_retired,
             started_at,
+            kept_at: tokio::sync::Mutex::default(),
             launched_at,
             confirms_late_calls,
             has_current_protocol,
@@ -148,20 +153,36 @@ impl HandlerProcess {
         self.call_count.load(Ordering::Relaxed) > 1
     }
 
-    /// Makes the process take no new calls, and end after its running ones. Returns false if it was retired already.
-    pub(super) fn retire(&self) -> bool {
-        let was_in_service = !self.is_retired.swap(true, Ordering::Relaxed);
-        if was_in_service {
-            self.send(HostRequest::Retire);
+    /// Makes the process take no new calls, and end after its running ones.
+    pub(super) fn retire(&self) {
+        self.is_retired.store(true, Ordering::Relaxed);
+        self.send(HostRequest::Retire);
+    }
+
+    /// Retires the process unless it is running a call. Returns whether it did.
+    pub(super) fn retire_if_idle(&self) -> bool {
+        // No call can begin while the count is borrowed.
+        let running_count = self.running_count.borrow();
+        if *running_count == 0 {
+            self.retire();
         }
-        was_in_service
+        *running_count == 0
+    }
+
+    pub(super) async fn until_idle(&self) {
+        let _ = self.running_count.subscribe().wait_for(|count| *count == 0).await;
+    }
+
+    /// Waits until the process has ended.
+    pub(super) async fn ended(&self) {
+        self.requests.closed().await;
     }
 
     /// Calls the handler, and cancels the call after `timeout`. Dropping the future kills the process.
     pub(super) async fn call(&self, argument: wire::CallArgument<'_>, origin: &str, timeout: Duration) -> CallReply {
         let call_id = self.call_count.fetch_add(1, Ordering::Relaxed) + 1;
         let (reply, mut reply_receiver) = oneshot::channel();
-        let kill_guard = KillOnDrop(self);
+        let mut running_call = RunningCall::begin(self);
         self.send(HostRequest::Call { line: wire::call(call_id, argument, origin), call_id, reply });
 
         let reply = match tokio::time::timeout(timeout, &mut reply_receiver).await {
@@ -169,8 +190,7 @@ impl HandlerProcess {
             Err(_) => CallReply::Outcome(self.cancel(call_id, reply_receiver, timeout).await),
         };
 
-        // The call has ended, so disarm the guard.
-        std::mem::forget(kill_guard);
+        running_call.has_ended = true;
         reply
     }
 
@@ -203,7 +223,7 @@ impl HandlerProcess {
         }
 
         // The call's children may run until the process has ended, which closes this channel.
-        self.requests.closed().await;
+        self.ended().await;
         Outcome::Rejected(Rejection::new("timeout", message))
     }
 
@@ -219,13 +239,26 @@ impl HandlerProcess {
     }
 }
 
-/// A call that nobody waits for must not go on: another relay may be about to repeat it.
-struct KillOnDrop<'a>(&'a HandlerProcess);
+/// Counts a call as running, until it is dropped.
+struct RunningCall<'a> {
+    process: &'a HandlerProcess,
+    has_ended: bool,
+}
 
-impl Drop for KillOnDrop<'_> {
+impl<'a> RunningCall<'a> {
+    fn begin(process: &'a HandlerProcess) -> Self {
+        process.running_count.send_modify(|count| *count += 1);
+        Self { process, has_ended: false }
+    }
+}
+
+impl Drop for RunningCall<'_> {
     fn drop(&mut self) {
-        let Self(process) = self;
-        process.send(HostRequest::Kill);
+        // A call that nobody waits for must not go on: another relay may be about to repeat it.
+        if !self.has_ended {
+            self.process.send(HostRequest::Kill);
+        }
+        self.process.running_count.send_modify(|count| *count -= 1);
     }
 }
 

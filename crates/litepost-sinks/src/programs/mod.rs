@@ -11,6 +11,7 @@ mod host;
 mod pool;
 mod process;
 mod shared;
+mod stale;
 mod wire;
 mod writer;
 

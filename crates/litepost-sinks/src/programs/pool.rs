@@ -13,7 +13,7 @@ use litepost_engine::clock;
 use litepost_engine::inspect::InspectionFinding;
 use litepost_engine::sink::ResourceSharing;
 use litepost_store::failpoint::timer_ms;
-use tokio::sync::{Semaphore, oneshot};
+use tokio::sync::{RwLock, RwLockReadGuard, Semaphore, oneshot};
 
 use super::LaunchSpec;
 use super::host::HandlerProcess;
@@ -23,8 +23,6 @@ use crate::sink::SinkContext;
 const IDLE_MS: u32 = 600_000;
 /// The same with `sleep`.
 const IDLE_WITH_SLEEP_MS: u32 = 10_000;
-/// Failures replace only a process of this age, because importing an application is expensive.
-const MIN_AGE_FOR_RESTART_MS: u32 = 30_000;
 /// How often a call that waits at the limit checks whether a process has ended or was retired.
 const CHECK_LIMIT_EVERY: Duration = Duration::from_millis(100);
 const LOG_LIMIT_EVERY_MS: i64 = 60_000;
@@ -51,6 +49,8 @@ pub(super) struct ProcessPool {
     shared_slots: Vec<tokio::sync::Mutex<Weak<HandlerProcess>>>,
     /// One per core, because importing an application takes a core.
     start_permits: Arc<Semaphore>,
+    /// Each [`PendingExit`] has a read lock, and a process starts only when there is none.
+    start_barrier: RwLock<()>,
     state: Mutex<PoolState>,
     /// The ids of events whose process has ended during several calls. Each runs alone next, to find the cause.
     interrupted_ids: Mutex<HashSet<InlineStr>>,
@@ -110,6 +110,19 @@ impl Drop for BorrowedProcess {
     }
 }
 
+/// An idle process that is ending. The next one may need its port.
+pub(super) struct PendingExit<'a> {
+    process: &'a HandlerProcess,
+    _start_barrier: RwLockReadGuard<'a, ()>,
+}
+
+impl PendingExit<'_> {
+    /// Waits for the end. A process that takes more than a few seconds is killed.
+    pub(super) async fn wait(self) {
+        self.process.ended().await;
+    }
+}
+
 impl ProcessPool {
     /// The existing pool with the same `spec`, or a new one. A reloaded configuration thus finds the running processes.
     /// If the handler's new code is broken, they go on serving all outbox files, also those that are closed now.
@@ -125,6 +138,7 @@ impl ProcessPool {
         let pool = Arc::new(Self {
             shared_slots: (0..spec.shared_process_count).map(|_| tokio::sync::Mutex::default()).collect(),
             start_permits: Arc::new(Semaphore::new(std::thread::available_parallelism().map_or(1, NonZeroUsize::get))),
+            start_barrier: RwLock::default(),
             state: Mutex::default(),
             interrupted_ids: Mutex::default(),
             solo_call_lock: tokio::sync::Mutex::default(),
@@ -155,6 +169,8 @@ impl ProcessPool {
 
     /// Starts a process for calls, which belongs to the caller.
     async fn start_process(&self, context: &SinkContext) -> Result<HandlerProcess, Unavailable> {
+        drop(self.start_barrier.write().await);
+
         let process = self.launch_process(context).await?;
         if let Some(InspectionFinding { message, hint, .. }) = self.ordering_warning(&process) {
             let destination = &self.spec.destination;
@@ -202,10 +218,7 @@ impl ProcessPool {
             state.last_command_at = state.last_command_at.max(Some(command_time));
         }
 
-        // With fewer processes than connections, each process has a shared slot, and connections are spread over those.
-        // `context.slot` is the connection's index within its lane.
-        let connection_number = context.lane.index as usize + context.slot;
-        let Some(slot_index) = connection_number.checked_rem(self.shared_slots.len()) else {
+        let Some(slot) = self.shared_slot(context) else {
             // There are no shared slots, so each call has a process to itself. A trial connection only tests that the
             // handler starts, so it needs a process now, unless a full pool already proves that.
             let is_full = self.spec.processes_max.is_some_and(|max| self.lock_state().count_usable() >= max);
@@ -219,13 +232,20 @@ impl ProcessPool {
             };
         };
 
-        let mut slot = self.shared_slots[slot_index].lock().await;
+        let mut slot = slot.lock().await;
         let process = match slot.upgrade().filter(|process| self.is_usable(process)) {
             Some(process) => process,
             None => Arc::new(self.start_process(context).await?),
         };
         *slot = Arc::downgrade(&process);
         Ok(Some(self.lend(process, sharing)))
+    }
+
+    /// With fewer processes than connections, each process has a shared slot, and connections are spread over those.
+    fn shared_slot(&self, context: &SinkContext) -> Option<&tokio::sync::Mutex<Weak<HandlerProcess>>> {
+        // `context.slot` is the connection's index within its lane.
+        let connection_number = context.lane.index as usize + context.slot;
+        connection_number.checked_rem(self.shared_slots.len()).map(|index| &self.shared_slots[index])
     }
 
     /// Takes an idle process. If there is none it starts one, within the limit, and takes whichever is free first. Calls are
@@ -334,19 +354,33 @@ impl ProcessPool {
         }
     }
 
-    /// Retires a process whose connections may be stale, unless it is too young.
-    pub(super) fn replace_stale(&self, process: &HandlerProcess) {
-        let min_age = Duration::from_millis(timer_ms(MIN_AGE_FOR_RESTART_MS).into());
-        if process.age() < min_age || !process.retire() {
-            return;
+    /// Retires `process` unless it is running a call. No other process then starts until the result is dropped.
+    pub(super) async fn retire_if_idle<'a>(&'a self, process: &'a HandlerProcess) -> Option<PendingExit<'a>> {
+        let start_barrier = self.start_barrier.read().await;
+        process.retire_if_idle().then_some(PendingExit { process, _start_barrier: start_barrier })
+    }
+
+    /// Retires a shared process, and gives its slot to `successor`, unless a third process has taken that meanwhile.
+    pub(super) async fn hand_over(
+        self: &Arc<Self>,
+        process: &Arc<HandlerProcess>,
+        successor: HandlerProcess,
+        context: &SinkContext,
+    ) -> Option<BorrowedProcess> {
+        let mut slot = self.shared_slot(context)?.lock().await;
+        process.retire();
+        if !slot.ptr_eq(&Arc::downgrade(process)) {
+            return None;
         }
 
-        // The idle processes may be stale too, and the event would spend an attempt on each of them.
-        self.lock_state().idle.retain(|(idle_process, _)| idle_process.age() < min_age);
-        tracing::info!(
-            destination = %self.spec.destination,
-            "replacing a handler's process after failures, in case its connections are stale; its running calls continue"
-        );
+        let successor = Arc::new(successor);
+        *slot = Arc::downgrade(&successor);
+        Some(self.lend(successor, context.sharing()))
+    }
+
+    /// Lets the idle processes of at least this age end.
+    pub(super) fn drop_idle_processes(&self, min_age: Duration) {
+        self.lock_state().idle.retain(|(process, _)| process.age() < min_age);
     }
 
     pub(super) fn is_usable(&self, process: &HandlerProcess) -> bool {

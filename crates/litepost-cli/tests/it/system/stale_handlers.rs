@@ -58,6 +58,32 @@ export async function run(event) {
 }
 "#;
 
+/// Only one process of these handlers can run at a time. An abstract socket stands for a port.
+const EXCLUSIVE_PYTHON_HANDLER: &str = r#"
+import atexit, fcntl, os, socket, time
+from jobs import note, run
+
+note("imported")
+if os.environ["HOLDS"] == "lock":
+    fcntl.flock(lock := open("lock", "w"), fcntl.LOCK_EX)
+else:
+    (server := socket.socket(socket.AF_UNIX)).bind("\0" + os.getcwd())
+atexit.register(time.sleep, 0.5)
+"#;
+
+const EXCLUSIVE_NODE_HANDLER: &str = r#"
+import { appendFileSync } from "node:fs";
+import { createServer } from "node:net";
+export { run } from "./jobs.mjs";
+
+appendFileSync("imported", `${process.pid}\n`);
+setTimeout(() => createServer().listen(`\0${process.cwd()}`), 20);
+"#;
+
+const PYTHON_WITH_PORT: &str = "connection.python = 'exclusive:run'\nconnection.env.HOLDS = 'port'";
+const PYTHON_WITH_LOCK: &str = "connection.python = 'exclusive:run'\nconnection.env.HOLDS = 'lock'";
+const NODE_WITH_PORT: &str = "connection.node = './exclusive.mjs:run'";
+const ONE_SHARED_PROCESS: &str = "concurrency = 4\nconnection.processes = 1";
 const PYTHON: &str = "concurrency = 4\nconnection.python = 'jobs:run'";
 const NODE: &str = "concurrency = 4\nconnection.node = './jobs.mjs:run'";
 /// The third attempt replaces the process, so the fourth must succeed.
@@ -75,6 +101,8 @@ fn create_project(database: &str, settings: &[&str]) -> Project {
 
     project.write("jobs.py", PYTHON_HANDLER);
     project.write("jobs.mjs", NODE_HANDLER);
+    project.write("exclusive.py", EXCLUSIVE_PYTHON_HANDLER);
+    project.write("exclusive.mjs", EXCLUSIVE_NODE_HANDLER);
     project.write("server", "first");
     std::fs::create_dir(project.path("node_modules")).unwrap();
     std::os::unix::fs::symlink(release::path("clients/node"), project.path("node_modules/litepost")).unwrap();
@@ -180,6 +208,57 @@ fn a_shared_process_is_replaced_beside_its_running_call() {
         assert_eq!(read_ids(&shop.project, "long.done"), long_call);
         assert_eq!(read_ids(&shop.project, "long.started"), long_call);
     });
+}
+
+#[test]
+fn an_idle_process_ends_before_the_next_one_starts() {
+    let scenarios: [(&str, &[&str]); 3] = [
+        ("shop.db", &[FOUR_ATTEMPTS, PYTHON_WITH_PORT, "concurrency = 1"]),
+        ("shop.db", &[FOUR_ATTEMPTS, PYTHON_WITH_PORT, ONE_SHARED_PROCESS]),
+        ("s*.db", &[FOUR_ATTEMPTS, PYTHON_WITH_PORT, "concurrency = 1\nconnection.processes = 1"]),
+    ];
+    run_each(&scenarios, |mut shop| {
+        shop.project.write("go", "");
+        shop.start_long_calls(1);
+
+        shop.recover_from_dropped_connections();
+        assert_eq!(read_ids(&shop.project, "imported").len(), 2);
+    });
+}
+
+#[test]
+fn a_busy_process_keeps_serving_if_no_second_one_can_run_beside_it() {
+    let scenarios: [(&str, &[&str]); 2] = [
+        ("shop.db", &[FOUR_ATTEMPTS, PYTHON_WITH_PORT, ONE_SHARED_PROCESS]),
+        ("shop.db", &[FOUR_ATTEMPTS, NODE_WITH_PORT, ONE_SHARED_PROCESS]),
+    ];
+    run_each(&scenarios, |mut shop| {
+        let long_call = shop.start_long_calls(1);
+        shop.project.write("server", "second");
+        shop.enqueue("query");
+        shop.relay.until_logged("keeping a handler's busy process");
+
+        shop.enqueue("healthy");
+        assert_eq!(shop.wait_for("healthy.done", 1), long_call);
+        assert_eq!(BTreeSet::from_iter(shop.wait_for("query.started", 4)), BTreeSet::from_iter(long_call));
+        assert!(!shop.relay.log().contains(REPLACEMENT_LOG));
+    });
+}
+
+#[test]
+fn a_busy_process_that_holds_a_lock_is_replaced_once_it_is_idle() {
+    let mut shop = Shop::start("shop.db", &[FOUR_ATTEMPTS, PYTHON_WITH_LOCK, ONE_SHARED_PROCESS]);
+    let long_call = shop.start_long_calls(1);
+    shop.project.write("server", "second");
+    shop.enqueue("query");
+    shop.wait_for("imported", 2);
+
+    shop.enqueue("healthy");
+    assert_eq!(shop.wait_for("healthy.done", 1), long_call);
+
+    shop.project.write("go", "");
+    assert_ne!(shop.wait_for("query.done", 1), long_call);
+    assert_eq!(read_ids(&shop.project, "query.started").len(), 4);
 }
 
 #[test]
