@@ -18,7 +18,7 @@ const REVISION = 2;
 const GRACE_MS = 5000;
 // The same if calls are running. The relay has then crashed, and its successor is about to repeat them.
 const CRASH_GRACE_MS = 100;
-// How long file operations may delay a clean exit.
+// How long file operations may delay a clean exit, and how long the listeners of `beforeExit` do.
 const FLUSH_MS = 1000;
 const MESSAGE_CHARS_MAX = 2000;
 const TRACEBACK_CHARS_MAX = 7990;
@@ -121,6 +121,28 @@ async function finishFileOperations() {
   while (isBusy() && performance.now() < deadline) await sleep(1);
 }
 
+/** Whether a server listens on a TCP port. Unlike the list of active resources, the report includes those with `unref`. */
+function listensOnPort() {
+  // Otherwise the report looks up the name of every peer.
+  Object.assign(process.report, { excludeNetwork: true });
+  const { libuv: handles } = /** @type {{ libuv: Record<string, unknown>[] }} */ (process.report.getReport());
+  return handles.some((handle) => handle.type === "tcp" && handle.is_active && !handle.remoteEndpoint);
+}
+
+/** Lets libraries send what they have queued. They do so on `beforeExit`, which `process.exit` does not emit. */
+async function flushLibraries() {
+  if (process.listenerCount("beforeExit") === 0) return;
+
+  // After a reload, the next process is already starting, and needs the port.
+  const mayWait = !listensOnPort();
+  try {
+    process.emit("beforeExit", 0);
+  } catch (error) {
+    console.error(error);
+  }
+  if (mayWait) await sleep(FLUSH_MS);
+}
+
 /** Kills this process with its children, if it leads their group. */
 function killProcessGroup() {
   try {
@@ -204,6 +226,7 @@ async function serve() {
     process.on("exit", killProcessGroup);
     await sleep(CRASH_GRACE_MS);
   } else {
+    await flushLibraries();
     await finishFileOperations();
   }
   // The application may hold connections open.

@@ -230,6 +230,26 @@ test("a clean exit lets a file stream finish its writes", (t) => {
   assert.equal(fs.readFileSync(app.file("report"), "utf8"), "ab");
 });
 
+for (const [server, expected] of [
+  ["", "began sent"],
+  ["listen()", "began"],
+  ["listen().unref()", "began"],
+]) {
+  test(`a clean exit emits beforeExit, and waits unless it holds a port: ${server || "no server"}`, (t) => {
+    const app = site(t, "./report.cjs:run", [["a", "x"]]);
+    fs.writeFileSync(
+      app.file("report.cjs"),
+      `const note = (text) => require("node:fs").appendFileSync("report", text);
+       const listen = () => require("node:net").createServer().listen(0, "127.0.0.1");
+       ${server}
+       process.on("beforeExit", () => { note("began"); setTimeout(note, 500, " sent"); });
+       exports.run = () => {};`,
+    );
+    app.drain();
+    assert.equal(fs.readFileSync(app.file("report"), "utf8"), expected);
+  });
+}
+
 test("a handler can fork", (t) => {
   assert.match(site(t, "./work.mjs:handle", [["a", "fork"]]).drain(), /1 delivered, 0 dead/);
 });
