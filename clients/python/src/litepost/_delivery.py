@@ -56,7 +56,12 @@ def cancelled(database: Source, rows: list[Row]) -> set[int]:
     """The positions of the cancelled events among ``rows``, and perhaps of others."""
     if is_postgres(database):
         marks = apply(database, _cancelled_in_postgres())
-        return {row["seq"] for row in rows if (row["id"], row["created_at"], row["deliver_after"]) in marks}
+        # The marks are in milliseconds, and a row in the intake is as its producer wrote it.
+        return {
+            row["seq"]
+            for row in rows
+            if (row["id"], to_millis(row["created_at"]), to_millis(row["deliver_after"])) in marks
+        }
     with opened(database) as db:
         if "litepost_relay_cancelled" not in _migration.tables(_migration.installed(db) or 1):
             return set()

@@ -162,6 +162,16 @@ def test_a_scheduled_event_is_cancelled_and_rescheduled(driver, url):
     assert sql(url, "SELECT count(*) FROM litepost_relay_cancelled") == [(2,)]
 
 
+def test_the_test_helpers_see_the_cancellation_of_an_event_whose_time_is_in_seconds(url):
+    with psycopg.connect(url) as connection:
+        connection.execute(
+            "INSERT INTO litepost_outbox (id, topic, payload, deliver_after) VALUES ('a', 't', '', 4102444800)"
+        )
+        assert litepost.cancel(connection, "a") is True
+
+    assert [event.cancelled for event in testing.events(url)] == [True]
+
+
 @pytest.mark.parametrize("driver", DRIVERS)
 def test_a_refusal_is_typed_and_keeps_the_transaction(driver, url):
     litepost.set_max_pending(url, 3)

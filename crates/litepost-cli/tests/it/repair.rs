@@ -173,6 +173,20 @@ fn a_lost_cursor_does_not_skip_pending_events_of_a_destination_that_started_now(
 }
 
 #[test]
+fn a_lost_cursor_leaves_a_scheduled_event_in_seconds_waiting() {
+    let project = Project::with_config(CONFIG);
+    project.execute("copy.db", "CREATE TABLE t (n)");
+    project.good(&["migrate"]);
+    let in_seconds = 4_102_444_800;
+    enqueue(&project, "t", 50, Some(in_seconds));
+    deliver(&project);
+
+    outbox(&project).execute_batch("DELETE FROM litepost_cursor").unwrap();
+    repair(&project);
+    assert_eq!(project.column::<i64>("shop.db", "SELECT count(*) FROM litepost_dead"), [0]);
+}
+
+#[test]
 fn the_sql_formats_run_inside_a_transaction() {
     for format in ["sql", "json", "drizzle", "prisma", "goose"] {
         let project = Project::new();

@@ -48,10 +48,14 @@ impl DeadAdmin for SqliteTx<'_> {
     /// Appends a dead letter's event to the log for its destination only, with the edits in `body`. Returns the new
     /// position; `None` if the outbox is full.
     fn append_replay(&self, dead_id: i64, body: &NewBody, now: Millis) -> Result<Option<Seq>, StoreError> {
-        let sql = "INSERT INTO main.litepost_outbox (id, topic, key, type, payload, headers, version, source, created_at, \
-            deliver_after, only_for) \
-            SELECT id, topic, key, type, coalesce(?2, payload), CASE WHEN ?3 THEN ?4 ELSE headers END, version, source, \
-            created_at, CASE WHEN deliver_after > ?5 THEN deliver_after END, destination FROM main.litepost_dead WHERE dead_id = ?1";
+        let sql = concat!(
+            "INSERT INTO main.litepost_outbox (id, topic, key, type, payload, headers, version, source, created_at, \
+             deliver_after, only_for) \
+             SELECT id, topic, key, type, coalesce(?2, payload), CASE WHEN ?3 THEN ?4 ELSE headers END, version, source, \
+             created_at, CASE WHEN ",
+            crate::stored::millis!("deliver_after"),
+            " > ?5 THEN deliver_after END, destination FROM main.litepost_dead WHERE dead_id = ?1"
+        );
         let new_payload = body.payload.clone().map(to_sqlite);
         // `None` keeps the headers, and `Some(None)` removes them.
         let new_headers = body.headers.clone();

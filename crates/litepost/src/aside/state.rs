@@ -381,7 +381,7 @@ impl EventEnvelope for SqliteEnvelope<'_> {
         event.only_for = sole_destination.map(Into::into);
         event.deliver_after = read_time(6);
         event.created_at = read_time(7).unwrap_or_default();
-        event.expires_at = read_time(8);
+        event.expires_at = crate::stored::optional_time(row.get_ref_unwrap(8).as_i64().ok());
         event
     }
 }

@@ -49,7 +49,7 @@ const LOG_RESTARTED: &str = "
     END IS TRUE";
 
 /// Shared pieces of SQL. Each may use the later ones.
-const SHARED_SQL_FRAGMENTS: [(&str, &str); 13] = [
+const SHARED_SQL_FRAGMENTS: [(&str, &str); 14] = [
     // Followed by a FROM clause with destinations `d` and events `e`.
     (
         "$dead_letter",
@@ -76,6 +76,7 @@ const SHARED_SQL_FRAGMENTS: [(&str, &str); 13] = [
             AND x.replayed_as IS NOT x.seq)
           AND NOT EXISTS (SELECT 1 FROM litepost_settled x WHERE x.destination = d.destination AND x.seq = e.seq))",
     ),
+    ("$due_at", crate::stored::millis!("e.deliver_after")),
     ("$is_unrouted", "e.seq IN (SELECT seq FROM litepost_unrouted)"),
     ("$is_cancelled", "EXISTS (SELECT 1 FROM litepost_relay_cancelled x WHERE x.seq = e.seq AND x.id = e.id)"),
     // Destinations that have left traces. A repair marks one with a topic counter of zero.
@@ -122,7 +123,7 @@ const CURSORS: LossRule = LossRule {
             WHERE $is_open AND NOT $is_unrouted AND NOT $is_cancelled AND NOT EXISTS (SELECT 1 FROM litepost_blocked);
           $dead_letter FROM litepost_blocked d JOIN litepost_aside e ON $in_line WHERE NOT $is_cancelled;
           $dead_letter FROM litepost_blocked d JOIN litepost_outbox e ON $in_line
-            WHERE NOT $restarted AND coalesce(e.deliver_after, 0) <= $now AND NOT $is_cancelled;
+            WHERE NOT $restarted AND coalesce($due_at, 0) <= $now AND NOT $is_cancelled;
           INSERT OR IGNORE INTO litepost_tally (destination, topic) SELECT destination, '' FROM $without_cursor;
           UPDATE litepost_tally SET delivered = 0, purged = purged - buried, buried = 0;
           DELETE FROM litepost_blocked;
