@@ -70,7 +70,7 @@ impl Operator {
     }
 
     /// As [`Operator::replay_in_order`], for the selected dead letters of a key or of a topic's ordering group. For
-    /// a whole destination, it replays the dead letter that holds each group.
+    /// a whole destination, it replays the dead letter that holds each group, and for a topic that is not held, each key.
     pub(super) fn replay_scope_in_order(
         &self,
         destination: &str,
@@ -200,14 +200,19 @@ fn count_letters(groups: &[InOrderReplayGroup]) -> usize {
     groups.iter().map(|group| group.letters.len()).sum()
 }
 
-/// Counts the dead letters that the replay of `groups` leaves unresolved: in those groups, or in the whole destination
-/// if that is the scope.
+/// Counts the dead letters that the replay of `groups` leaves unresolved: in those groups, or in the whole scope if it
+/// covers several keys.
 fn count_left_unresolved(
     snapshot: &dyn Snapshot,
     request: InOrderReplayRequest<'_>,
     groups: &[InOrderReplayGroup],
 ) -> Result<usize, StoreError> {
-    if *request.scope != OperationScope::Destination {
+    let covers_keys = match request.scope {
+        OperationScope::Destination => true,
+        OperationScope::Topic(_) => groups.iter().any(InOrderReplayGroup::is_held_key),
+        OperationScope::Key(_) => false,
+    };
+    if !covers_keys {
         return Ok(groups.iter().map(|group| group.left_open_count).sum());
     }
 
@@ -228,8 +233,18 @@ fn refuse_empty_selection<T>(snapshot: &dyn Snapshot, request: InOrderReplayRequ
         ));
     }
 
+    let has_open_letters = has_dead_letters(snapshot, destination, scope)?;
+    if has_open_letters && let OperationScope::Topic(topic) = scope {
+        return Err(refused(
+            format!(
+                "the open dead letters of {destination} with the topic {topic} are not selected, or hold nothing that this replay can release"
+            ),
+            "find their IDs and keys with `litepost dead list`; give --key for one key, or omit --in-order",
+        ));
+    }
+
     let message = format!("{destination} has no dead letter with the {} {} to replay", scope.kind(), scope.name());
-    let hint = if has_dead_letters(snapshot, destination, scope)? {
+    let hint = if has_open_letters {
         "the open ones are not selected; find their IDs and keys with `litepost dead list`"
     } else {
         "run `litepost dead list` to see the dead letters"

@@ -14,7 +14,7 @@ impl Shop {
     fn new(database: &str) -> Self {
         let project = Project::with_config(&format!(
             "[app.shop]\ndatabase = '{database}'\nretain = '1h'\n\
-             [app.shop.db.copy]\ntype = 'sqlite'\ntables = ['a']\non_dead = 'hold'\nmax_attempts = 1\n\
+             [app.shop.db.copy]\ntype = 'sqlite'\ntables = ['a', 'c']\non_dead = 'hold'\nmax_attempts = 1\n\
              connection.path = 'copy.db'\n\
              [app.shop.sink.other]\ntype = 'file'\ntopics = ['b']\nconnection.path = 'other.jsonl'\n"
         ));
@@ -50,6 +50,13 @@ impl Shop {
             self.0
                 .good(&[&["enqueue", "--topic=a", "--type=sql", "--key", &key, "--payload", &payload], flags].concat());
         }
+    }
+
+    fn enqueue_in(&self, topic: &str, key: Option<&str>, number: i64) {
+        let payload = statement(number);
+        let mut arguments = vec!["enqueue", "--topic", topic, "--type=sql", "--payload", &payload];
+        arguments.extend(key.into_iter().flat_map(|key| ["--key", key]));
+        self.0.good(&arguments);
     }
 
     /// Makes the destination reject `numbers`, and no others.
@@ -98,6 +105,7 @@ macro_rules! on_both_stores {
 
 on_both_stores! { system:
     one_replay_releases_all_held_keys_in_order,
+    a_topic_that_is_not_held_filters_the_held_keys,
     a_rewind_keeps_a_hold_only_if_its_replay_would_be_overtaken
 }
 
@@ -105,12 +113,60 @@ on_both_stores! { extended:
     a_replay_of_all_keys_sends_only_their_holding_events,
     a_replay_of_all_keys_leaves_out_paused_and_unselected_ones,
     waiting_replays_move_to_their_places,
+    a_held_topic_is_released_without_its_keys,
+    a_replay_keeps_its_time_in_any_unit,
     a_rewind_keeps_a_hold_whose_dead_letter_precedes_it,
     a_held_key_without_later_events_shows_its_holding_event
 }
 
 mod scenarios {
     use super::*;
+
+    pub(super) fn a_topic_that_is_not_held_filters_the_held_keys(shop: &Shop) {
+        shop.reject(&[1, 11, 21, 31, 41]);
+        shop.enqueue(&[11, 21, 41, 12, 22], &[]);
+        shop.enqueue_in("c", Some("3"), 31);
+        shop.enqueue_in("a", None, 1);
+        shop.deliver();
+        shop.reject(&[]);
+        shop.good("resume shop.copy --key 4");
+        shop.good("resume shop.copy --topic a");
+
+        // The dead letter without a key holds nothing any more, and is replayed all the same.
+        let replay = format!("{REPLAY_ALL} --topic a");
+        assert_eq!(shop.json(&replay)["left_open"], 1);
+        assert_eq!(shop.deliver(), [1, 11, 12, 21, 22]);
+        assert!(shop.refused(&replay).contains("hold nothing that this replay can release"));
+    }
+
+    pub(super) fn a_held_topic_is_released_without_its_keys(shop: &Shop) {
+        shop.reject(&[1, 11]);
+        shop.enqueue(&[11, 12], &[]);
+        shop.enqueue_in("a", None, 1);
+        shop.enqueue_in("a", None, 2);
+        shop.deliver();
+        shop.reject(&[]);
+
+        shop.good(&format!("{REPLAY_ALL} --topic a"));
+        assert_eq!(shop.deliver(), [1, 2]);
+    }
+
+    pub(super) fn a_replay_keeps_its_time_in_any_unit(shop: &Shop) {
+        let in_seconds: i64 = 4_102_444_800;
+        for (number, unit) in [(11, 1), (21, 1_000), (31, 1_000_000)] {
+            let payload = json!({ "sql": "INSERT INTO applied VALUES (?)", "args": [number] });
+            let event = json!({ "topic": "a", "type": "sql", "payload": payload, "deliver_after": in_seconds * unit });
+            shop.0.write("event.jsonl", event.to_string());
+            shop.good("enqueue --jsonl event.jsonl");
+        }
+        shop.deliver();
+
+        shop.good("skip shop.copy 1 2 3");
+        shop.deliver();
+        shop.good("dead replay --all");
+        assert_eq!(shop.deliver(), [0; 0]);
+        assert_eq!(shop.json("status")["destinations"][0]["scheduled"], 3);
+    }
 
     pub(super) fn one_replay_releases_all_held_keys_in_order(shop: &Shop) {
         shop.reject(&[11, 21, 31]);

@@ -1,4 +1,4 @@
-//! Selects the dead letters of a replay in order that covers a whole destination.
+//! Selects the dead letters of a replay in order that covers all held keys, of a destination or of a topic.
 //!
 //! Invariant: of the open dead letters, only the one that holds each group is selected. An operator has skipped the others or
 //! continued without them, and must ask for them by key.
@@ -67,7 +67,6 @@ pub(super) fn select_held_groups(
         }
     }
 
-    require_named_letters(snapshot, request, &replay_groups)?;
     Ok(replay_groups)
 }
 
@@ -83,7 +82,7 @@ pub(super) fn list_groups_held_by_letters(
 }
 
 /// Fails if the request gives the id of an open dead letter that `replay_groups` lack.
-fn require_named_letters(
+pub(super) fn require_named_letters(
     snapshot: &dyn Snapshot,
     request: InOrderReplayRequest<'_>,
     replay_groups: &[InOrderReplayGroup],

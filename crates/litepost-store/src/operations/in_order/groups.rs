@@ -34,6 +34,10 @@ pub(super) struct InOrderReplayGroup {
 }
 
 impl InOrderReplayGroup {
+    pub(super) fn is_held_key(&self) -> bool {
+        self.held_group.as_ref().is_some_and(|(_, group)| group.kind == OrderingGroupKind::Key)
+    }
+
     /// Reads the current state of the held group; `None` if these dead letters have none. Fails if it is no longer
     /// held.
     pub(super) fn reload_held_group(
@@ -60,7 +64,8 @@ pub(super) fn select_groups(
     request: InOrderReplayRequest<'_>,
 ) -> Result<Vec<InOrderReplayGroup>, StoreError> {
     let replay_groups = match request.scope {
-        OperationScope::Destination => all_holds::select_held_groups(snapshot, request, usize::MAX)?,
+        OperationScope::Destination => add_held_groups(snapshot, request, Vec::new())?,
+        OperationScope::Topic(topic) if request.edit.is_none() => select_groups_of_topic(snapshot, request, topic)?,
         OperationScope::Key(_) | OperationScope::Topic(_) => select_groups_of_key_or_topic(snapshot, request)?,
     };
 
@@ -71,6 +76,42 @@ pub(super) fn select_groups(
         if replay_groups.is_empty() || !is_replayed {
             read_unresolved_letter(snapshot, dead_id)?;
         }
+    }
+    Ok(replay_groups)
+}
+
+/// Selects the group of a topic's events without a key. Unless that is held, it also selects the keys that the topic's
+/// dead letters hold.
+fn select_groups_of_topic(
+    snapshot: &dyn Snapshot,
+    request: InOrderReplayRequest<'_>,
+    topic: &str,
+) -> Result<Vec<InOrderReplayGroup>, StoreError> {
+    let keyless_groups = select_groups_of_key_or_topic(snapshot, request)?;
+
+    let topic_group = OrderingGroup { kind: OrderingGroupKind::Topic, name: topic.into() };
+    let held_filter = KeyFilter::of(request.destination).in_line(&topic_group).in_state(BlockedState::Held);
+    let is_topic_held = !snapshot.keys(&held_filter, /* limit */ 1)?.is_empty();
+    if is_topic_held || snapshot.split(request.destination)?.ordering != Ordering::Key {
+        return Ok(keyless_groups);
+    }
+
+    let selection = DeadFilter { topic: Some(topic.to_owned()), ..request.selection.clone() };
+    add_held_groups(snapshot, InOrderReplayRequest { selection: &selection, ..request }, keyless_groups)
+}
+
+/// Adds every group whose holding dead letter is selected.
+fn add_held_groups(
+    snapshot: &dyn Snapshot,
+    request: InOrderReplayRequest<'_>,
+    mut replay_groups: Vec<InOrderReplayGroup>,
+) -> Result<Vec<InOrderReplayGroup>, StoreError> {
+    let held_groups = all_holds::select_held_groups(snapshot, request, usize::MAX)?;
+    let covers_keys = *request.scope == OperationScope::Destination || !held_groups.is_empty();
+    replay_groups.extend(held_groups);
+
+    if covers_keys {
+        all_holds::require_named_letters(snapshot, request, &replay_groups)?;
     }
     Ok(replay_groups)
 }
