@@ -53,13 +53,13 @@ def pause_the_file(shop):
     assert shop.run("pause", "shop.main", "--database", "outbox/customers.db").returncode == 0
 
 
-def lose_the_ledger_row(shop):
+def put_the_ledger_ahead(shop):
     origin = shop.query_outbox("customers", "SELECT value FROM litepost_meta WHERE name = 'origin'")
-    assert shop.remote.execute("DELETE FROM litepost_ledger WHERE origin = ?", [origin]).rowcount == 1
+    assert shop.remote.execute("UPDATE litepost_ledger SET seq = 99 WHERE origin = ?", [origin]).rowcount == 1
 
 
 @pytest.mark.parametrize("arguments", [[], ["--until-idle"]], ids=["run", "drain"])
-@pytest.mark.parametrize("obstacle", [reject_a_customer, pause_the_topic, pause_the_file, lose_the_ledger_row])
+@pytest.mark.parametrize("obstacle", [reject_a_customer, pause_the_topic, pause_the_file, put_the_ledger_ahead])
 def test_a_rejected_paused_or_stopped_table_holds_up_no_other(shop, obstacle, arguments):
     sign_up(shop, [1])
     assert drain(shop) == 0
@@ -70,6 +70,30 @@ def test_a_rejected_paused_or_stopped_table_holds_up_no_other(shop, obstacle, ar
 
     until(lambda: shop.count("payments") == 3)
     assert shop.count("customers") == 1
+
+
+@pytest.mark.parametrize("arguments", [[], ["--until-idle"]], ids=["run", "drain"])
+def test_a_table_waits_for_an_earlier_one_that_has_lost_data(shop, arguments):
+    sign_up(shop, [1])
+    assert drain(shop) == 0
+    restore_backup = shop.back_up()
+    shop.push("customers", SAVE_CUSTOMER, 2, 1)
+    assert drain(shop) == 0
+
+    restore_backup()
+    shop.push("customers", SAVE_CUSTOMER, 3, 1)
+    assert drain(shop) == 1
+    shop.push("payments", INSERT_PAYMENT, 2, 2, 5)
+    relay = shop.start(*arguments)
+
+    until(lambda: "earlier table customers, which has lost data" in shop.log())
+    assert not arguments or relay.wait(50) == 1
+    assert shop.count("payments") == 1
+
+    assert shop.run("rewind", "shop.main", "--lost").returncode == 0
+    assert not arguments or drain(shop) == 0
+    shop.wait_for_delivery(TABLES)
+    shop.assert_exact()
 
 
 def test_rows_in_sqloutboxs_queue_come_first(shop):

@@ -1,6 +1,6 @@
 //! Decides how many of a lane's statements the earlier tables admit.
 //!
-//! Invariant: only a table that is delivering or unavailable is awaited without a time limit.
+//! Invariant: only a table that is delivering, is unavailable or has lost data is awaited without a time limit.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use litepost::StoreError;
 use litepost::sqloutbox::TableBacklog;
-use litepost_core::{DeliveryStop, Millis};
+use litepost_core::{DeliveryStop, Millis, StopReason};
 use litepost_engine::DrainOutcome;
 use litepost_store::breaker::BreakerState;
 
@@ -47,12 +47,25 @@ impl PendingTable {
             Err(error) => return Some(Self::unreadable(&error, drain_outcome.is_some())),
         };
 
+        if has_lost_data(&backlog) {
+            return Some(Self::awaiting_recovery(&file.table, destination, drain_outcome.is_some()));
+        }
+
         let first_created_at = backlog.first_created_at()?;
         let state = match drain_outcome {
             Some(outcome) => finished_state(outcome, &backlog)?,
             None => running_state(&file.table, destination, &backlog, progress),
         };
         Some(Self { first_created_at, state })
+    }
+
+    /// Describes a table whose lost statements will be sent again. They can be of any age, and would undo the later tables' work.
+    fn awaiting_recovery(table: &str, destination: &str, has_finished: bool) -> Self {
+        let error = format!(
+            "waiting for the earlier table {table}, which has lost data; run `litepost rewind {destination} --lost`"
+        );
+        let state = if has_finished { TableState::GaveUp(error) } else { TableState::Unavailable(error) };
+        Self { first_created_at: Millis(i64::MIN), state }
     }
 
     /// Describes a file that cannot be read, and so may hold statements of any age. A lock is temporary, but other
@@ -113,6 +126,11 @@ fn running_state(table: &str, destination: &str, backlog: &TableBacklog, progres
         return TableState::Unavailable(format!("the destination is unavailable for the earlier table {table}"));
     }
     TableState::Delivering
+}
+
+/// Whether the table has stopped because the destination lacks statements that it had confirmed.
+pub(super) fn has_lost_data(backlog: &TableBacklog) -> bool {
+    backlog.cursors.iter().filter_map(|cursor| cursor.stop()).any(|stop| stop.reason == StopReason::DestinationBehind)
 }
 
 /// Whether `error` reports a stop that needs an operator, rather than an outage.

@@ -14,6 +14,7 @@ use litepost_engine::{DrainOutcome, LaneId, LaneReport};
 use litepost_store::status;
 use tokio::sync::{Notify, watch};
 
+use super::earlier_table::has_lost_data;
 use super::lock;
 use crate::clock;
 use crate::stores::OutboxLocation;
@@ -157,9 +158,9 @@ impl TableFile {
         Arc::clone(lock(&self.flush_requests).entry(Arc::clone(destination)).or_default())
     }
 
-    /// Whether a read that began after `instant` has found no pending statement as old as `created_at`. Blocks.
+    /// Whether a read that began after `instant` has found no loss, and no pending statement as old as `created_at`. Blocks.
     pub(super) fn is_known_clear_through(&self, destination: &str, instant: Instant, created_at: Millis) -> bool {
-        let backlog = lock(&self.reads).cached_since(destination, instant);
+        let backlog = lock(&self.reads).cached_since(destination, instant).filter(|backlog| !has_lost_data(backlog));
         backlog
             .is_some_and(|backlog| backlog.first_created_at().is_none_or(|oldest_pending| created_at < oldest_pending))
     }
