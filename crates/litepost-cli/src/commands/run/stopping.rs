@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use litepost_relay::relay::running::running_calls;
 
 use super::systemd;
@@ -17,17 +18,22 @@ const FIRST_REPORT_AFTER: Duration = Duration::from_secs(1);
 const REPORT_INTERVAL: Duration = Duration::from_secs(30);
 const MAX_REPORTED_CALLS: usize = 5;
 
-/// Completes when the process is told to stop, or after `timeout`. A second request ends the process at once.
+/// Completes when the process is told to stop, or after `timeout`. A second request ends the process at once, also after that.
 pub(in crate::commands) async fn stopped(timeout: Option<Duration>) {
+    let first_request = match StopSignals::listen() {
+        // A task of its own outlives the timeout.
+        Ok(signals) => tokio::spawn(wait_for_first_request(signals)).map(drop).boxed(),
+        // Without handlers the default action ends the process: leases time out, nothing is lost.
+        Err(_) => std::future::pending().boxed(),
+    };
+
     match timeout {
-        Some(timeout) => drop(tokio::time::timeout(timeout, wait_for_first_request()).await),
-        None => wait_for_first_request().await,
+        Some(timeout) => drop(tokio::time::timeout(timeout, first_request).await),
+        None => first_request.await,
     }
 }
 
-async fn wait_for_first_request() {
-    // Without handlers the default action ends the process: leases time out, nothing is lost.
-    let Ok(mut signals) = StopSignals::listen() else { return std::future::pending().await };
+async fn wait_for_first_request(mut signals: StopSignals) {
     signals.recv().await;
     let requested_at = clock::start();
 

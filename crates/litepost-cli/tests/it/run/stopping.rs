@@ -60,3 +60,18 @@ fn the_supervisor_names_the_job_that_it_waits_for() {
     project.write("finish", "");
     assert_eq!(relay.wait().code(), Some(0));
 }
+
+mod system {
+    use super::*;
+
+    #[test]
+    fn signals_still_work_after_the_timeout() {
+        let (_project, mut relay) = start_job(&["run", "--until-idle", "--timeout", "10"]);
+        relay.until_logged("waiting for a running call");
+
+        relay.signal("TERM");
+        relay.until_logged("signal again to stop immediately");
+        std::thread::sleep(std::time::Duration::from_millis(1_100));
+        assert_eq!(relay.stop("TERM"), Some(1));
+    }
+}
