@@ -3,6 +3,7 @@
 use clap::Args;
 use litepost_relay::config::LoadPurpose;
 use litepost_store::operations::{AuditEntry, CommandSelector};
+use serde::Serialize;
 
 use crate::args::OutboxArgs;
 use crate::failure::CommandError;
@@ -32,6 +33,13 @@ pub(crate) struct AuditCommand {
     json: bool,
 }
 
+#[derive(Serialize)]
+struct FileAuditEntry {
+    #[serde(flatten)]
+    entry: AuditEntry,
+    database: String,
+}
+
 /// Shows it.
 pub(crate) fn run(command: &AuditCommand) -> Result<(), CommandError> {
     let selection = command.place.load_usable(LoadPurpose::Look)?;
@@ -40,17 +48,19 @@ pub(crate) fn run(command: &AuditCommand) -> Result<(), CommandError> {
         selection.check_selector(CommandSelector::Audit(destination))?;
     }
 
-    let mut entries: Vec<AuditEntry> = Vec::new();
+    let mut entries: Vec<FileAuditEntry> = Vec::new();
     let mut has_more = false;
-    for outbox in selection.existing() {
+    let outboxes = selection.existing();
+    for outbox in &outboxes {
         // One further entry shows whether the list is cut.
         let probe_limit = command.limit.saturating_add(1);
         let newest = store::read(&outbox.location, |snapshot| snapshot.audit_entries(destination, None, probe_limit))?;
         let is_cut = newest.len() > command.limit as usize;
         has_more |= is_cut;
-        entries.extend(newest.into_iter().skip(is_cut.into()));
+        let with_file = |entry| FileAuditEntry { entry, database: outbox.location.to_string() };
+        entries.extend(newest.into_iter().skip(is_cut.into()).map(with_file));
     }
-    entries.sort_by_key(|entry| entry.at);
+    entries.sort_by_key(|FileAuditEntry { entry, .. }| entry.at);
 
     if has_more {
         report::say(&format!("showing the newest {}; raise --limit to see more", entries.len()));
@@ -62,14 +72,15 @@ pub(crate) fn run(command: &AuditCommand) -> Result<(), CommandError> {
     if entries.is_empty() && !has_more {
         out.line("the audit log is empty")?;
     }
-    for entry in entries {
+    for FileAuditEntry { entry, database } in entries {
         let at = jiff::Timestamp::from_millisecond(entry.at.0)
             .map_or_else(|_| entry.at.0.to_string(), |at| at.strftime("%F %TZ").to_string());
         let about = entry.destination.as_deref().unwrap_or("-");
         let reason = entry.reason.as_deref().map(|reason| format!(" ({})", harmless(reason))).unwrap_or_default();
         let (actor, about) = (harmless(&entry.actor), harmless(about));
         out.line(format_args!(
-            "{at}  {actor}  {}  {about}{reason}  {}",
+            "{}{at}  {actor}  {}  {about}{reason}  {}",
+            output::outbox_prefix(database, outboxes.len() > 1),
             entry.action,
             harmless(&entry.detail.to_string())
         ))?;

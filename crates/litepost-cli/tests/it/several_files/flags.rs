@@ -101,3 +101,13 @@ fn a_command_that_changes_a_backup_warns_that_nothing_is_delivered_from_it() {
     }
     assert!(!project.bad(0, &["adopt", "--database", "saved.db"]).contains("is a copy"));
 }
+
+#[test]
+fn audit_names_the_file_of_each_entry() {
+    let project = tenants();
+    project.good(&["pause", "shop.audit", "--database", TENANTS[1]]);
+
+    assert!(project.good(&["audit"]).starts_with("tenants/b.db: "));
+    assert!(!project.good(&["audit", "--database", TENANTS[1]]).contains("b.db"));
+    assert_eq!(project.json(&["audit"])["audit"][0]["database"], TENANTS[1]);
+}
