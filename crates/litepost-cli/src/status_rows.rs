@@ -119,9 +119,42 @@ impl StatusRow {
         }
     }
 
+    /// A file without a cursor shows no relay, although one that serves the other files will open it.
+    fn explain_unopened_files(&mut self) {
+        let is_missing_relay = |problem: &HealthProblem| matches!(problem, HealthProblem::NoRelay { .. });
+        let has_relay = self.outboxes.iter().any(|file| !file.lanes.is_empty() && shows_relay(&file.status.problems));
+        if !has_relay || self.replica.is_some() {
+            return;
+        }
+
+        let mut has_unopened_file = false;
+        for FileState { problems, condition, .. } in
+            self.outboxes.iter_mut().filter(|file| file.lanes.is_empty()).map(|file| &mut file.status)
+        {
+            if let Some(problem) = problems.iter_mut().find(|problem| is_missing_relay(problem)) {
+                *problem = HealthProblem::NotOpened;
+                *condition = problems.iter().map(HealthProblem::condition).max().unwrap_or_default();
+                has_unopened_file = true;
+            }
+        }
+
+        if has_unopened_file {
+            self.condition = None;
+            self.assessed.clear();
+            let problems: Vec<_> = self.outboxes.iter().flat_map(|file| file.status.problems.clone()).collect();
+            problems.into_iter().for_each(|problem| self.note(problem));
+        }
+    }
+
     pub(crate) fn describe(&mut self) {
         self.findings = findings::describe_row(self);
     }
+}
+
+/// Whether a running relay has the file with these problems. A paused or stopped file does not show that.
+pub(crate) fn shows_relay(problems: &[HealthProblem]) -> bool {
+    use DestinationCondition::{NoRelayRunning, Paused, Stopped};
+    !problems.iter().any(|problem| matches!(problem.condition(), NoRelayRunning | Paused | Stopped))
 }
 
 #[allow(clippy::trivially_copy_pass_by_ref, reason = "serde asks like that")]
@@ -232,6 +265,7 @@ impl StatusCollector {
             if row.sources.iter().all(|source| source.name.is_none()) {
                 row.sources.clear();
             }
+            row.explain_unopened_files();
             row.describe();
         }
     }

@@ -131,6 +131,8 @@ pub enum HealthProblem {
     OrderPostponed,
     /// A relay holds lanes under other `lanes`, `ordering` or `priority` than the configured ones.
     LanesUnchanged,
+    /// A relay serves the destination's other files, and has not opened this one yet.
+    NotOpened,
 }
 
 impl HealthProblem {
@@ -156,6 +158,7 @@ impl HealthProblem {
             | Self::PastOutage { .. }
             | Self::OrderPostponed
             | Self::LanesUnchanged
+            | Self::NotOpened
             | Self::Asleep { .. } => DestinationCondition::Delivering,
         }
     }
@@ -172,6 +175,7 @@ impl HealthProblem {
             | Self::PastOutage { .. }
             | Self::OrderPostponed
             | Self::LanesUnchanged
+            | Self::NotOpened
             | Self::Waiting { .. } => Severity::Notice,
             _ => Severity::Warning,
         }
@@ -237,6 +241,7 @@ impl HealthProblem {
             Self::PastOutage { .. } => "past_outage",
             Self::OrderPostponed => "order_postponed",
             Self::LanesUnchanged => "lanes_unchanged",
+            Self::NotOpened => "not_opened",
         }
     }
 }

@@ -13,7 +13,7 @@ use crate::{hints, replicas};
 /// Where the finding names the affected files, the one that has waited longest for its turn comes first.
 pub(super) fn summarize_problem(row: &StatusRow, merged_problem: &HealthProblem) -> Option<HealthFinding> {
     let should_name_files = match merged_problem {
-        HealthProblem::AwaitingTurn { .. } => true,
+        HealthProblem::AwaitingTurn { .. } | HealthProblem::NotOpened => true,
         HealthProblem::OutboxFull(_)
         | HealthProblem::Handover { .. }
         | HealthProblem::PastOutage { .. }

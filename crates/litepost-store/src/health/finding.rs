@@ -122,6 +122,11 @@ fn describe_problem<'a>(problem: &'a HealthProblem, destination: &str) -> (Strin
         HealthProblem::AwaitingTurn { age_ms } => return describe_wait_for_turn(*age_ms),
         HealthProblem::OrderPostponed => (postponement::SUMMARY.into(), None, postponement::NEXT_STEP),
         HealthProblem::LanesUnchanged => return describe_unchanged_lanes(),
+        HealthProblem::NotOpened => (
+            "the relay has not opened this file yet".into(),
+            None,
+            "if this lasts, look for long calls in other files, and see the relay's log",
+        ),
         HealthProblem::PastOutage { error } => (
             "the destination was unavailable when last tried".into(),
             Some(&**error),

@@ -93,7 +93,10 @@ impl PatternStatuses {
                 outbox.problems = problems.map(HealthProblem::kind).collect();
 
                 let wait_notices = outbox.status.problems.iter().filter(|problem| {
-                    matches!(problem, HealthProblem::AwaitingTurn { .. } | HealthProblem::Handover { .. })
+                    matches!(
+                        problem,
+                        HealthProblem::AwaitingTurn { .. } | HealthProblem::Handover { .. } | HealthProblem::NotOpened
+                    )
                 });
                 outbox.notices = wait_notices.map(HealthProblem::kind).collect();
             }
