@@ -17,6 +17,7 @@ use litepost_store::hints::{extend_commands, flag_with_value, for_file, for_tabl
 pub(crate) use litepost_store::text::quoted;
 
 use crate::args::SourceOrTarget;
+use crate::places::{self, DopplerWait};
 
 /// Builds the parser that validates suggestions.
 type ParserFactory = fn() -> Command;
@@ -91,8 +92,7 @@ fn db_dirs_of(config: &Config) -> Vec<PathBuf> {
 /// as the suggested command would. Without that too, only `--db-dir` shows it.
 fn is_in_db_dir(path: &str) -> bool {
     let load_default = || {
-        let config = Config::load(&Config::find(Path::new(".")).ok()?, LoadPurpose::Look).ok()?;
-        remember_tables(&config);
+        let config = places::read_config(None, LoadPurpose::Look, DopplerWait::Brief).ok()?;
         Some(db_dirs_of(&config))
     };
     let remembered_directories = DB_DIRS.lock().unwrap_or_else(PoisonError::into_inner).clone();

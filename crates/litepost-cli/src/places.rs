@@ -9,10 +9,11 @@ mod settings;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use litepost_relay::config::{AppOutbox, Config, LoadPurpose};
+use litepost_relay::config::{AppOutbox, Config, LoadPurpose, VariableSources};
 use litepost_relay::stores::OutboxLocation;
 
 pub(crate) use self::selection::{OutboxSelection, SelectedOutbox, locations};
+pub(crate) use self::settings::DopplerWait;
 use crate::args::OutboxArgs;
 use crate::failure::CommandError;
 use crate::{hints, report};
@@ -83,20 +84,20 @@ impl OutboxArgs {
 
     /// As [`OutboxArgs::load_usable`], for a command that changes delivery. A file that a flag selects gets its
     /// settings from the default configuration, if that serves it.
-    pub(crate) fn load_with_settings(&self) -> Result<OutboxSelection, CommandError> {
+    pub(crate) fn load_with_settings(&self, doppler_wait: DopplerWait) -> Result<OutboxSelection, CommandError> {
         let mut selection = self.load_usable(LoadPurpose::Look)?;
-        selection.find_settings(None);
+        selection.find_settings(None, doppler_wait);
         Ok(selection)
     }
 
     /// As [`OutboxArgs::load_with_settings`], for `--lost`, which also accepts `--database` beside `--config`.
     pub(crate) fn load_for_loss(&self) -> Result<OutboxSelection, CommandError> {
         if self.database.is_none() {
-            return self.load_with_settings();
+            return self.load_with_settings(DopplerWait::Full);
         }
 
         let mut selection = Self { config: None, ..self.clone() }.load_usable(LoadPurpose::Look)?;
-        selection.find_settings(self.config.as_deref());
+        selection.find_settings(self.config.as_deref(), DopplerWait::Full);
         if selection.settings().is_some_and(can_have_several_outboxes) {
             hints::remember_several_outboxes();
         }
@@ -118,7 +119,7 @@ pub(crate) fn may_hold_password(value: &std::ffi::OsStr) -> bool {
 
 /// Loads a configuration; without a name the one in the working folder.
 pub(crate) fn config(named: Option<&Path>, purpose: LoadPurpose) -> Result<Config, CommandError> {
-    let config = read_config(named, purpose)?;
+    let config = read_config(named, purpose, DopplerWait::Full)?;
     if can_have_several_outboxes(&config) {
         hints::remember_several_outboxes();
     }
@@ -126,7 +127,11 @@ pub(crate) fn config(named: Option<&Path>, purpose: LoadPurpose) -> Result<Confi
 }
 
 /// As [`config`], for a command that selects its outboxes otherwise.
-fn read_config(named: Option<&Path>, purpose: LoadPurpose) -> Result<Config, CommandError> {
+pub(crate) fn read_config(
+    named: Option<&Path>,
+    purpose: LoadPurpose,
+    doppler_wait: DopplerWait,
+) -> Result<Config, CommandError> {
     let path = match named {
         Some(path) if may_hold_password(path.as_os_str()) && !path.exists() => {
             return Err(CommandError::user(
@@ -139,7 +144,8 @@ fn read_config(named: Option<&Path>, purpose: LoadPurpose) -> Result<Config, Com
         None => Config::find(Path::new("."))?.strip_prefix(".").map(Path::to_path_buf).unwrap_or_default(),
     };
 
-    let config = Config::load(&path, purpose)?;
+    let variables = VariableSources::from_process().with_doppler_timeout(doppler_wait.timeout());
+    let config = Config::load_with(&path, variables, purpose)?;
     hints::remember_tables(&config);
     Ok(config)
 }

@@ -12,6 +12,7 @@ use crate::args::OutboxArgs;
 use crate::failure::CommandError;
 use crate::operation_args::{AuditArgs, HandoverArgs};
 use crate::output::{self, ProgressLines, harmless};
+use crate::places::DopplerWait;
 use crate::{clock, event_name, file_loop, store};
 
 const EXAMPLES: &str = "\
@@ -51,7 +52,7 @@ pub(crate) struct CancelCommand {
 
 /// Cancels the event in each outbox that has it.
 pub(crate) fn run(command: &CancelCommand) -> Result<(), CommandError> {
-    let selection = command.place.load_with_settings()?;
+    let selection = command.place.load_with_settings(DopplerWait::Brief)?;
     let mut outboxes = selection.existing();
     let event_id = match (&outboxes[..], command.seq) {
         ([outbox], _) => resolve_event_id(&outbox.location, command)?,

@@ -21,7 +21,7 @@ use crate::args::OutboxArgs;
 use crate::failure::CommandError;
 use crate::operation_args::{AuditArgs, HandoverArgs};
 use crate::output::{self, BufferedStdout, harmless};
-use crate::places::{OutboxSelection, SelectedOutbox};
+use crate::places::{DopplerWait, OutboxSelection, SelectedOutbox};
 use crate::status_rows::findings::common_pauses;
 use crate::{clock, hints, report, store};
 
@@ -68,7 +68,8 @@ pub(crate) struct DrainCommand {
 pub(crate) fn run(command: &DrainCommand) -> Result<(), CommandError> {
     let began = clock::start();
     let due_by = Millis(clock::wall_ms());
-    let selection = command.place.load_with_settings()?;
+    let selection =
+        command.place.load_with_settings(DopplerWait::Within { began_at: began, timeout: command.timeout })?;
     selection.warn_of_missing_settings("neither new topics nor lost events of the destination are noticed");
     let outboxes = selection.of_destination(&command.destination)?;
     let is_late = || began.elapsed() >= command.timeout;

@@ -17,7 +17,7 @@ use crate::args::OutboxArgs;
 use crate::failure::CommandError;
 use crate::operation_args::{self, AuditArgs, HandoverArgs};
 use crate::output::{self, ProgressLines, harmless};
-use crate::places::{OutboxSelection, SelectedOutbox};
+use crate::places::{DopplerWait, OutboxSelection, SelectedOutbox};
 use crate::{file_loop, report, store};
 
 const EXAMPLES: &str = "\
@@ -59,7 +59,7 @@ pub(crate) struct ForgetCommand {
 /// Forgets.
 pub(crate) fn run(command: &ForgetCommand) -> Result<(), CommandError> {
     let name = &command.destination;
-    let selection = command.place.load_with_settings()?;
+    let selection = command.place.load_with_settings(DopplerWait::Full)?;
     let outboxes = files_to_forget(&selection, name)?;
     if !command.reapply {
         selection

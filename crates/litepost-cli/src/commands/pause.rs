@@ -11,7 +11,7 @@ use crate::args::OutboxArgs;
 use crate::failure::CommandError;
 use crate::file_loop::{self, FileResults, NotDone};
 use crate::operation_args::{AuditArgs, HandoverArgs, ScopeArgs};
-use crate::places::OutboxSelection;
+use crate::places::{DopplerWait, OutboxSelection};
 use crate::{output, report, store};
 
 const PAUSE: &str = "\
@@ -61,7 +61,7 @@ struct PauseArgs {
 
 /// Pauses.
 pub(crate) fn pause(PauseCommand { flow: command }: &PauseCommand) -> Result<(), CommandError> {
-    let selection = command.place.load_with_settings()?;
+    let selection = command.place.load_with_settings(DopplerWait::Brief)?;
     let scope = command.of.scope();
     let (results, new) = pause_everywhere(&selection, &command.destination, &scope, &command.hands, command.taking)?;
     let own_app = command.destination.split_once('.').map(|(app, _)| app);
@@ -108,7 +108,7 @@ pub(crate) fn pause_everywhere(
 
 /// Resumes.
 pub(crate) fn resume(ResumeCommand { flow: command }: &ResumeCommand) -> Result<(), CommandError> {
-    let selection = command.place.load_with_settings()?;
+    let selection = command.place.load_with_settings(DopplerWait::Brief)?;
     let scope = command.of.scope();
     let (results, lines) = resume_everywhere(&selection, &command.destination, &scope, &command.hands, command.taking)?;
 

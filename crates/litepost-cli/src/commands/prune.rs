@@ -14,6 +14,7 @@ use serde::Serialize;
 use crate::args::OutboxArgs;
 use crate::failure::CommandError;
 use crate::output::{self, ProgressLines};
+use crate::places::DopplerWait;
 use crate::{clock, file_loop, store};
 
 const EXAMPLES: &str = "\
@@ -65,7 +66,7 @@ struct PruneOutput {
 
 /// Prunes every file that was named.
 pub(crate) fn run(command: &PruneCommand) -> Result<(), CommandError> {
-    let selection = command.place.load_with_settings()?;
+    let selection = command.place.load_with_settings(DopplerWait::Full)?;
     if !command.now {
         selection.warn_of_missing_settings("`retain` and `retain_rows` do not apply");
     }

@@ -11,6 +11,7 @@ use crate::failure::CommandError;
 use crate::file_loop::{self, FileResults};
 use crate::operation_args::{AuditArgs, HandoverArgs};
 use crate::output::{self, BufferedStdout, harmless};
+use crate::places::DopplerWait;
 use crate::{event_name, places};
 
 const EXAMPLES: &str = "\
@@ -47,7 +48,7 @@ pub(crate) struct RetryCommand {
 /// Makes a destination's blocked keys due for another attempt now, and prints how many are due or still held.
 pub(crate) fn run(command: &RetryCommand) -> Result<(), CommandError> {
     let RetryCommand { place: outbox_args, taking: handover, hands: audit, .. } = command;
-    let selection = outbox_args.load_with_settings()?;
+    let selection = outbox_args.load_with_settings(DopplerWait::Brief)?;
     let mut outboxes = selection.of_destination(&command.destination)?;
     let mut seq = None;
     if let Some(id_or_position) = &command.seq {

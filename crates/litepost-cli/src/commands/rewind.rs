@@ -17,6 +17,7 @@ use crate::failure::CommandError;
 use crate::file_loop::{self, NotDone};
 use crate::operation_args::{AuditArgs, HandoverArgs};
 use crate::output::{self, ProgressLines, harmless};
+use crate::places::DopplerWait;
 use crate::{event_name, places, report, stop, store};
 
 const EXAMPLES: &str = "\
@@ -103,7 +104,11 @@ fn resolve_number(to: RewindTo, files: &[OutboxLocation]) -> Result<RewindTo, Co
 /// Rewinds.
 pub(crate) fn run(command: &RewindCommand) -> Result<(), CommandError> {
     let name = &command.destination;
-    let selection = if command.lost { command.place.load_for_loss()? } else { command.place.load_with_settings()? };
+    let selection = if command.lost {
+        command.place.load_for_loss()?
+    } else {
+        command.place.load_with_settings(DopplerWait::Full)?
+    };
     let mut outboxes = selection.of_destination(name)?;
     let mut files = places::locations(&outboxes);
     let to = command.to.as_deref().map(|text| target(text, &mut files)).transpose()?;

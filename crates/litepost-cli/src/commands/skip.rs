@@ -22,7 +22,7 @@ use crate::failure::CommandError;
 use crate::listing::JsonList;
 use crate::operation_args::{AuditArgs, HandoverArgs, ScopeArgs};
 use crate::output::{self, BufferedStdout, ProgressLines, harmless};
-use crate::places::{self, OutboxSelection, SelectedOutbox};
+use crate::places::{self, DopplerWait, OutboxSelection, SelectedOutbox};
 use crate::{event_name, file_loop};
 
 const EXAMPLES: &str = "\
@@ -84,7 +84,7 @@ pub(crate) fn run(command: &SkipCommand) -> Result<(), CommandError> {
     // `meant` finds the positions; until then, only their presence matters.
     let seqs = vec![Seq::ZERO; command.seqs.len()];
     let named = operation(command, command.destination.clone().unwrap_or_default(), seqs);
-    let selection = command.place.load_with_settings()?;
+    let selection = command.place.load_with_settings(DopplerWait::Full)?;
     selection.check_operation(&named)?;
     if command.namespace.is_some() {
         selection.warn_of_missing_settings("the destinations of the table are not known");

@@ -25,7 +25,7 @@ use crate::args::OutboxArgs;
 use crate::clock;
 use crate::failure::CommandError;
 use crate::operation_args::{AuditArgs, HandoverArgs};
-use crate::places::{OutboxSelection, OutboxSource};
+use crate::places::{DopplerWait, OutboxSelection, OutboxSource};
 use crate::status_rows;
 
 const EXAMPLES: &str = "\
@@ -142,7 +142,7 @@ impl ActionRunner {
     fn act(&self, deed: &OperatorAction) -> Result<String, CommandError> {
         weak_spot("doing");
         let (whole, hands) = (OperationScope::Destination, &self.hands);
-        let selection = self.place.load_with_settings()?;
+        let selection = self.place.load_with_settings(DopplerWait::Brief)?;
         Ok(match deed {
             OperatorAction::Pause(name) => {
                 let (results, new) = pause::pause_everywhere(&selection, name, &whole, hands, self.taking)?;

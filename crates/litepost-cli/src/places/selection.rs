@@ -12,7 +12,7 @@ use litepost_relay::stores::OutboxLocation;
 use litepost_store::operations::{self, CommandSelector, Operation};
 
 use super::OutboxSource;
-use super::settings::{ConnectedFiles, FlagSettings};
+use super::settings::{ConnectedFiles, DopplerWait, FlagSettings};
 use crate::failure::CommandError;
 use crate::output::harmless;
 use crate::{hints, report, store};
@@ -25,6 +25,7 @@ pub(crate) struct OutboxSelection {
     unreadable: Vec<UnreadableFile>,
     flag_settings: FlagSettings,
     connected_files: ConnectedFiles,
+    doppler_wait: DopplerWait,
 }
 
 /// One outbox, with its configuration if that is known.
@@ -71,6 +72,7 @@ impl OutboxSelection {
             unreadable: Vec::new(),
             flag_settings: FlagSettings::default(),
             connected_files: ConnectedFiles::default(),
+            doppler_wait: DopplerWait::default(),
         };
         selection.list_again()?;
         Ok(selection)
@@ -131,12 +133,13 @@ impl OutboxSelection {
     }
 
     /// Gives the files that a flag selects their settings from a configuration, by default that of the working folder.
-    pub(super) fn find_settings(&mut self, config_path: Option<&Path>) {
+    pub(super) fn find_settings(&mut self, config_path: Option<&Path>, doppler_wait: DopplerWait) {
         if self.config().is_some() {
             return;
         }
 
-        self.flag_settings = FlagSettings::load(config_path, self.database());
+        self.doppler_wait = doppler_wait;
+        self.flag_settings = FlagSettings::load(config_path, self.database(), doppler_wait);
         for outbox in &mut self.outboxes {
             outbox.configured = self.flag_settings.file_at(&outbox.location);
         }
@@ -184,7 +187,7 @@ impl OutboxSelection {
         };
         let Some(config_path) = config_path else { return Ok(None) };
 
-        let files = self.connected_files.load(config_path, self.database())?;
+        let files = self.connected_files.load(config_path, self.database(), self.doppler_wait)?;
         let file = outbox.configured.as_ref().and_then(|file| files.get(&(file.app.clone(), file.path.clone())));
         let route = file.and_then(|file| file.routes.iter().find(|(destination, _)| *destination.name == *name));
         Ok(file.zip(route.map(|(destination, _)| destination)))

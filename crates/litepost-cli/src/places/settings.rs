@@ -1,10 +1,11 @@
 //! Finds the configuration of selected files: their settings if a flag selects them, and their connections on demand.
 //!
-//! Invariants: no outbox is opened; a configuration that cannot be loaded never blocks `--database` or `--db-dir`.
+//! Invariant: a configuration that cannot be loaded never blocks `--database` or `--db-dir`.
 
 use std::cell::OnceCell;
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 use litepost_relay::config::{App, Config, LoadPurpose, OutboxFile};
 use litepost_relay::stores::OutboxLocation;
@@ -12,6 +13,34 @@ use litepost_relay::stores::OutboxLocation;
 use crate::failure::CommandError;
 use crate::hints::quoted;
 use crate::report;
+
+const BRIEF_DOPPLER_WAIT: Duration = Duration::from_secs(3);
+
+/// How long a command whose outboxes a flag selects waits for the variables of a configuration.
+#[derive(Clone, Copy, Default)]
+pub(crate) enum DopplerWait {
+    /// Through all attempts, because the command could destroy or repeat events without its settings.
+    #[default]
+    Full,
+    Brief,
+    /// For what is left of the command's own timeout, but at least briefly.
+    Within {
+        began_at: Instant,
+        timeout: Duration,
+    },
+}
+
+impl DopplerWait {
+    pub(super) fn timeout(self) -> Option<Duration> {
+        match self {
+            Self::Full => None,
+            Self::Brief => Some(BRIEF_DOPPLER_WAIT),
+            Self::Within { began_at, timeout } => {
+                Some(timeout.saturating_sub(began_at.elapsed()).max(BRIEF_DOPPLER_WAIT))
+            }
+        }
+    }
+}
 
 /// The configuration that may serve the files that `--database` or `--db-dir` selects.
 #[derive(Default)]
@@ -28,11 +57,13 @@ pub(super) enum FlagSettings {
 
 impl FlagSettings {
     /// Loads the configuration at `path`, or else that of the working folder. `database` is the flag's value.
-    pub(super) fn load(path: Option<&Path>, database: Option<&OutboxLocation>) -> Self {
+    pub(super) fn load(path: Option<&Path>, database: Option<&OutboxLocation>, doppler_wait: DopplerWait) -> Self {
         let Some(path) = path.map(Path::to_owned).or_else(|| Config::find(Path::new("")).ok()) else {
             return Self::Absent;
         };
-        let Ok(config) = load_config(&path, LoadPurpose::Look, database) else { return Self::Broken(path) };
+        let Ok(config) = load_config(&path, LoadPurpose::Look, database, doppler_wait) else {
+            return Self::Broken(path);
+        };
 
         // Reversed, so that the first app of a shared file is kept.
         let files = config.apps.iter().rev().flat_map(App::files_by_name);
@@ -74,10 +105,15 @@ type FilesByApp = HashMap<(String, PathBuf), OutboxFile>;
 
 impl ConnectedFiles {
     /// Only the first call returns the configuration's own error.
-    pub(super) fn load(&self, path: &Path, database: Option<&OutboxLocation>) -> Result<&FilesByApp, CommandError> {
+    pub(super) fn load(
+        &self,
+        path: &Path,
+        database: Option<&OutboxLocation>,
+        doppler_wait: DopplerWait,
+    ) -> Result<&FilesByApp, CommandError> {
         let mut load_failure = None;
         let files = self.0.get_or_init(|| {
-            let config = load_config(path, LoadPurpose::Deliver, database)
+            let config = load_config(path, LoadPurpose::Deliver, database, doppler_wait)
                 .map_err(|failure| load_failure = Some(failure))
                 .ok()?;
             let files = config.apps.iter().flat_map(App::files_by_name);
@@ -90,9 +126,14 @@ impl ConnectedFiles {
 }
 
 /// Loads a configuration, and keeps the password and options of a URL that `--database` gives for the same outbox.
-fn load_config(path: &Path, purpose: LoadPurpose, database: Option<&OutboxLocation>) -> Result<Config, CommandError> {
+fn load_config(
+    path: &Path,
+    purpose: LoadPurpose,
+    database: Option<&OutboxLocation>,
+    doppler_wait: DopplerWait,
+) -> Result<Config, CommandError> {
     let given_url = database.and_then(OutboxLocation::url);
-    let config = super::read_config(Some(path), purpose);
+    let config = super::read_config(Some(path), purpose, doppler_wait);
     let _ = given_url.map(|url| url.register());
     config
 }

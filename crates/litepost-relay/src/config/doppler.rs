@@ -36,6 +36,8 @@ pub(crate) struct DopplerRequest {
     pub(crate) project: Option<String>,
     /// The config within the project.
     pub(crate) config: Option<String>,
+    /// The longest that all attempts together may take.
+    pub(crate) total_timeout: Option<Duration>,
 }
 
 /// Fetches all secrets.
@@ -53,11 +55,15 @@ pub(crate) fn fetch(request: &DopplerRequest) -> Result<BTreeMap<String, String>
     let answer = std::thread::scope(|scope| {
         scope
             .spawn(|| {
-                tokio::runtime::Builder::new_current_thread()
-                    .enable_all()
-                    .build()
-                    .map_err(|error| error.to_string())?
-                    .block_on(ask(request, host, TIMEOUT))
+                let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+                let runtime = runtime.map_err(|error| error.to_string())?;
+                let timeout = request.total_timeout.unwrap_or(Duration::MAX);
+                let answer =
+                    runtime.block_on(async { tokio::time::timeout(timeout, ask(request, host, TIMEOUT)).await });
+
+                // Dropping the runtime would wait for a DNS lookup that hangs.
+                runtime.shutdown_background();
+                answer.unwrap_or_else(|_| Err(format!("no response within {} s", timeout.as_secs())))
             })
             .join()
             .unwrap_or_else(|_| Err("the request ended unexpectedly".into()))
@@ -235,7 +241,8 @@ mod tests {
         async fn a_doppler_that_never_answers_is_given_up() {
             let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
             let host = format!("http://{}", listener.local_addr().unwrap());
-            let request = DopplerRequest { token: "token".into(), host: None, project: None, config: None };
+            let request =
+                DopplerRequest { token: "token".into(), host: None, project: None, config: None, total_timeout: None };
 
             let error = ask(&request, &host, Duration::from_secs(1)).await.unwrap_err();
             assert_eq!(error, "no response within 1 s (5 attempts)");

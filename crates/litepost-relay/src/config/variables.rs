@@ -16,6 +16,7 @@ pub struct VariableSources {
     process: bool,
     dotenv: dotenv::DotenvEntries,
     doppler: Option<BTreeMap<String, String>>,
+    doppler_timeout: Option<std::time::Duration>,
 }
 
 impl std::fmt::Debug for VariableSources {
@@ -31,6 +32,13 @@ impl VariableSources {
     #[must_use]
     pub fn from_process() -> Self {
         Self { process: true, ..Self::default() }
+    }
+
+    /// Gives up on Doppler after `timeout`, instead of after its last attempt.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_doppler_timeout(self, timeout: Option<std::time::Duration>) -> Self {
+        Self { doppler_timeout: timeout, ..self }
     }
 
     /// These variables and no others: for programs that keep their settings elsewhere, and for tests.
@@ -79,6 +87,7 @@ impl VariableSources {
                 host: self.require_valid("DOPPLER_API_HOST")?,
                 project: self.require_valid("DOPPLER_PROJECT")?,
                 config: self.require_valid("DOPPLER_CONFIG")?,
+                total_timeout: self.doppler_timeout,
             })?,
             _ => BTreeMap::new(),
         });

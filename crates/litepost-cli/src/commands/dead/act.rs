@@ -21,7 +21,7 @@ use crate::file_loop::{self, FileResults};
 use crate::listing::JsonList;
 use crate::operation_args::{AuditArgs, HandoverArgs};
 use crate::output::{self, BufferedStdout};
-use crate::places::{self, OutboxSelection, SelectedOutbox};
+use crate::places::{self, DopplerWait, OutboxSelection, SelectedOutbox};
 use crate::{report, store};
 
 /// Deliver dead letters again, each to the destination that did not get it.
@@ -31,7 +31,7 @@ pub(super) struct ReplayCommand {
     which: DeadSelectionArgs,
     #[command(flatten)]
     place: OutboxArgs,
-    /// Replay before the held events: the dead letters of --key or --topic, or else the one that holds each key at --destination
+    /// Replay before the held events: the dead letters of --key or a held --topic, or else the one that holds each key at --destination
     #[arg(long, requires = "destination", conflicts_with = "same_error_as")]
     in_order: bool,
     /// Maximum replay rate: 50, 50/s or 10/m; not with --in-order
@@ -161,7 +161,7 @@ pub(super) fn replay(command: &ReplayCommand) -> Result<(), CommandError> {
         preview: ReplayPreview::default(),
         printed: Ok(()),
     };
-    let selection = command.place.load_with_settings()?;
+    let selection = command.place.load_with_settings(DopplerWait::Brief)?;
     let results = match &command.which.by.destination {
         Some(destination) if command.in_order => replay_in_order(command, &selection, destination, &mut replays)?,
         _ => replay_in_files(command, &selection, &mut replays)?,
@@ -333,6 +333,11 @@ fn summarize(command: &ReplayCommand, replays: ReplayProgress, results: &FileRes
             let held = command.hands.would("are no longer", "would no longer be");
             out.line(format_args!("{n} {replayed} ahead of their keys' pending events; those keys {held} held"))?;
         }
+        n if n > 1 && replays.put_back && command.which.by.key.is_none() => {
+            let replayed = command.hands.would("replayed", "would be replayed");
+            let released = command.hands.would("are released", "would be released");
+            out.line(format_args!("{n} {replayed} in order; the events that were held behind them {released}"))?;
+        }
         n if replays.put_back => {
             let (replayed, held) = (
                 command.hands.would("replayed", "would be replayed"),
@@ -347,7 +352,7 @@ fn summarize(command: &ReplayCommand, replays: ReplayProgress, results: &FileRes
 }
 
 pub(super) fn discard(command: &DiscardCommand) -> Result<(), CommandError> {
-    let selection = command.place.load_with_settings()?;
+    let selection = command.place.load_with_settings(DopplerWait::Brief)?;
     let (letters, outboxes) = command.which.resolve(selection.existing())?;
     let operation = Operation::Discard { letters };
     operation.validate()?;
@@ -377,7 +382,7 @@ pub(super) fn discard(command: &DiscardCommand) -> Result<(), CommandError> {
 }
 
 pub(super) fn purge(command: &PurgeCommand) -> Result<(), CommandError> {
-    let selection = command.place.load_with_settings()?;
+    let selection = command.place.load_with_settings(DopplerWait::Brief)?;
     let operation = Operation::Purge { filter: command.by.filter(), older_than_ms: command.older_than };
     selection.check_operation(&operation)?;
 

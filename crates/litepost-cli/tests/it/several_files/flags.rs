@@ -111,3 +111,39 @@ fn audit_names_the_file_of_each_entry() {
     assert!(!project.good(&["audit", "--database", TENANTS[1]]).contains("b.db"));
     assert_eq!(project.json(&["audit"])["audit"][0]["database"], TENANTS[1]);
 }
+
+mod system {
+    use std::net::TcpListener;
+
+    use super::*;
+
+    #[test]
+    fn only_a_command_that_could_destroy_events_keeps_waiting_for_doppler() {
+        let project = retained_events();
+        let silent_doppler = TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = silent_doppler.local_addr().unwrap();
+        project.configure(&project.read("litepost.toml").replace("7d", "${RETAIN}"));
+        project.write(".env", format!("DOPPLER_API_HOST=http://{address}\nDOPPLER_TOKEN=dp.st.made-up\n"));
+        let start = |line: &str| project.start(&[&words(line)[..], &["--database", "shop.db"]].concat());
+
+        let waiting = ["prune", "forget shop.audit", "skip shop.audit --all", "rewind shop.audit --to 1"].map(start);
+        let brief = [
+            "pause shop.audit --dry-run",
+            "resume shop.audit",
+            "retry shop.audit",
+            "cancel unknown",
+            "dead discard --all",
+            "drain shop.audit --timeout 1",
+        ];
+        for mut command in brief.map(start) {
+            command.wait();
+            // The first request takes 15 seconds to fail, and is then retried.
+            assert!(!command.log().contains("cannot fetch secrets"), "{}", command.log());
+        }
+
+        std::thread::sleep(std::time::Duration::from_secs(1));
+        for mut command in waiting {
+            assert!(command.is_running(), "{}", command.log());
+        }
+    }
+}
