@@ -149,8 +149,14 @@ impl OutboxSelection {
     }
 
     /// Warns with `consequence` if a flag selects the files, and the configuration that may serve them cannot be loaded.
+    /// A URL is also reported if the configuration lacks it, because one outbox can have many.
     pub(crate) fn warn_of_missing_settings(&self, consequence: &str) {
         self.flag_settings.warn_if_broken(consequence);
+        if let [SelectedOutbox { location, configured: None }] = &self.outboxes[..]
+            && location.file().is_none()
+        {
+            self.flag_settings.warn_of_unknown_url(location, consequence);
+        }
     }
 
     /// The configuration, if it selects the outboxes.

@@ -12,6 +12,7 @@ use litepost_relay::stores::OutboxLocation;
 
 use crate::failure::CommandError;
 use crate::hints::quoted;
+use crate::output::harmless;
 use crate::report;
 
 const BRIEF_DOPPLER_WAIT: Duration = Duration::from_secs(3);
@@ -79,10 +80,27 @@ impl FlagSettings {
         if let Self::Broken(path) = self { Some(path) } else { None }
     }
 
-    /// The configuration of the outbox at `location`, however the two paths are spelled.
+    /// The configuration of the outbox at `location`, however the two paths are spelled, and whichever role connects.
     pub(super) fn file_at(&self, location: &OutboxLocation) -> Option<OutboxFile> {
         let Self::Loaded { files_by_real_name, .. } = self else { return None };
-        files_by_real_name.get(&real_name(location)).cloned()
+        let file = files_by_real_name.get(&real_name(location));
+        file.or_else(|| find_for_other_role(files_by_real_name.values(), location)).cloned()
+    }
+
+    /// Warns with `consequence` that the configuration does not have the outbox at `url`.
+    pub(super) fn warn_of_unknown_url(&self, url: &OutboxLocation, consequence: &str) {
+        let Self::Loaded { config, files_by_real_name } = self else { return };
+        let configured_urls =
+            files_by_real_name.values().map(OutboxFile::location).filter(|other| other.file().is_none());
+
+        let hint = match configured_urls.min() {
+            Some(configured) => {
+                format!("if it is the configured {configured}, leave out --database, or write the URL in that way")
+            }
+            None => "if the outbox has a configuration, select it with --config instead of --database".to_owned(),
+        };
+        let message = format!("the settings of {} do not apply to {url}, so {consequence}", config.source.name());
+        report::warning(&harmless(&message), &harmless(&hint));
     }
 
     pub(super) fn warn_if_broken(&self, consequence: &str) {
@@ -136,6 +154,27 @@ fn load_config(
     let config = super::read_config(Some(path), purpose, doppler_wait);
     let _ = given_url.map(|url| url.register());
     config
+}
+
+/// The outbox in PostgreSQL that differs from `location` only in the role of its URL. Each role can have a schema of its own, so
+/// this connects to compare their ids.
+fn find_for_other_role<'a>(
+    files: impl Iterator<Item = &'a OutboxFile>,
+    location: &OutboxLocation,
+) -> Option<&'a OutboxFile> {
+    let read_id = |location: &OutboxLocation| Some(location.store().read(|snapshot| snapshot.identity()).ok()?.origin);
+    let address = without_role(location.name())?;
+
+    let mut candidates = files.filter(|file| without_role(&file.path) == Some(address)).peekable();
+    candidates.peek()?;
+    let id = read_id(location)?;
+    candidates.find(|file| read_id(&file.location()).is_some_and(|other_id| other_id == id))
+}
+
+/// The servers, the database and the search path in the name of an outbox in PostgreSQL.
+fn without_role(name: &Path) -> Option<&str> {
+    // A role's name may contain `@`, as in some clouds.
+    name.to_str()?.strip_prefix("postgres://")?.rsplit('@').next()
 }
 
 fn real_name(location: &OutboxLocation) -> PathBuf {

@@ -17,6 +17,7 @@ mod other_schemas;
 mod outcomes;
 mod recurring;
 mod relay;
+mod roles;
 mod secrets;
 mod sessions;
 mod support;
