@@ -107,6 +107,11 @@ fn is_in_db_dir(path: &str) -> bool {
     directories.iter().any(|db_dir| Path::new(".").join(db_dir).canonicalize().is_ok_and(|db_dir| db_dir == directory))
 }
 
+/// The value of `--config`.
+pub(crate) fn given_config() -> Option<&'static Path> {
+    GIVEN_OUTBOX_FLAG.get().filter(|(flag, ..)| *flag == "--config").map(|(_, path, _)| Path::new(path))
+}
+
 /// Whether the command line can select more than one outbox.
 pub(crate) fn has_several_outboxes() -> bool {
     HAS_SEVERAL_OUTBOXES.load(Ordering::Relaxed) || is_pattern_given()

@@ -9,6 +9,7 @@ mod capture;
 mod cli;
 mod clock;
 mod commands;
+mod copies;
 mod event_name;
 mod events;
 mod failed_events;

@@ -123,7 +123,7 @@ impl AuditArgs {
             store::sequence_events(location)?;
         }
         if !matches!(operation, Operation::Adopt { .. } | Operation::FastForward { .. }) {
-            store::warn_if_copy(location);
+            crate::copies::warn_if_copy(location);
         }
         self.open(location, taking)
     }

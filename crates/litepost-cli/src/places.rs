@@ -13,7 +13,7 @@ use litepost_relay::config::{AppOutbox, Config, LoadPurpose, VariableSources};
 use litepost_relay::stores::OutboxLocation;
 
 pub(crate) use self::selection::{OutboxSelection, SelectedOutbox, locations};
-pub(crate) use self::settings::DopplerWait;
+pub(crate) use self::settings::{DopplerWait, on_copy_of};
 use crate::args::OutboxArgs;
 use crate::failure::CommandError;
 use crate::{hints, report};

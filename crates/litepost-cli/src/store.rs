@@ -77,17 +77,6 @@ pub(crate) fn try_sequence_events(outbox: &OutboxLocation) {
     }
 }
 
-/// Warns that a change to this outbox has no effect on delivery, if it is a copy.
-pub(crate) fn warn_if_copy(outbox: &OutboxLocation) {
-    if outbox.store().read(|snapshot| Ok(snapshot.is_copy())).unwrap_or(false) {
-        crate::report::say(&format!(
-            "warning: {} is a copy, such as a backup, and no relay delivers from it\n  \
-             hint: select the live outbox instead; to deliver from this copy, see `litepost adopt --help`",
-            crate::output::harmless(&outbox.to_string())
-        ));
-    }
-}
-
 /// The outbox's file, or the error for `subject` on an outbox in PostgreSQL.
 pub(crate) fn require_sqlite<'a>(
     outbox: &'a OutboxLocation,

@@ -176,7 +176,7 @@ fn one(
     if !snapshots.is_empty() {
         crate::store::require_sqlite(location, "--snapshot")?;
     }
-    crate::store::warn_if_copy(location);
+    crate::copies::warn_if_copy(location);
     let path = match location {
         OutboxLocation::File(path) => path,
         #[cfg(feature = "postgres")]

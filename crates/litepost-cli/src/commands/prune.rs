@@ -84,7 +84,7 @@ pub(crate) fn run(command: &PruneCommand) -> Result<(), CommandError> {
             None => RetentionPolicy { retain_receipts_ms: Some(RECEIPTS_MS), ..RetentionPolicy::default() },
         };
         let location = &outbox.location;
-        store::warn_if_copy(location);
+        crate::copies::warn_if_copy(location);
         let done =
             one(location, keep, selection.app_of(outbox), command.vacuum).map_err(|failure| failure.about(location))?;
         if !command.json {

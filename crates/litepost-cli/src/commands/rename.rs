@@ -15,7 +15,6 @@ use crate::file_loop::{self, NotDone};
 use crate::operation_args::{self, AuditArgs, HandoverArgs};
 use crate::output::{self, ProgressLines, harmless};
 use crate::places::SelectedOutbox;
-use crate::store;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -60,7 +59,7 @@ pub(crate) fn run(command: &RenameCommand) -> Result<(), CommandError> {
     let mut entries = Vec::new();
     let mut lines = ProgressLines::default();
     let results = file_loop::run(&selection, &outboxes, |outbox| {
-        store::warn_if_copy(&outbox.location);
+        crate::copies::warn_if_copy(&outbox.location);
         for (file, old_name, destination) in renames_in(command, outbox) {
             let Some(is_changed) = rename_in_outbox(command, file, &old_name, destination)? else { continue };
             let new_name = &*destination.name;

@@ -5,13 +5,14 @@
 use std::cell::OnceCell;
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
-use litepost_relay::config::{App, Config, LoadPurpose, OutboxFile};
+use litepost_relay::config::{App, Config, LoadPurpose, OnCopy, OutboxFile};
 use litepost_relay::stores::OutboxLocation;
 
 use crate::failure::CommandError;
-use crate::hints::quoted;
+use crate::hints::{self, quoted};
 use crate::output::harmless;
 use crate::report;
 
@@ -41,6 +42,17 @@ impl DopplerWait {
             }
         }
     }
+}
+
+/// The `on_copy` that the given or the default configuration has for this outbox, however the command has selected it.
+pub(crate) fn on_copy_of(location: &OutboxLocation) -> OnCopy {
+    static SETTINGS: OnceLock<FlagSettings> = OnceLock::new();
+    let settings =
+        SETTINGS.get_or_init(|| FlagSettings::load(hints::given_config(), Some(location), DopplerWait::Brief));
+
+    let app =
+        settings.file_at(location).and_then(|file| settings.config()?.apps.iter().find(|app| app.name == file.app));
+    app.map(|app| app.on_copy).unwrap_or_default()
 }
 
 /// The configuration that may serve the files that `--database` or `--db-dir` selects.

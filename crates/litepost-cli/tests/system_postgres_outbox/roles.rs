@@ -39,3 +39,19 @@ fn prune_applies_the_configuration_to_the_same_outbox_only() {
     );
     assert_eq!([stored("public"), stored("blog")], ["5", "1"]);
 }
+
+#[test]
+fn enqueue_needs_one_connection_and_only_a_producers_rights() {
+    let server =
+        Postgres::start_with(&["fsync=off", "logging_collector=on", "log_filename=server.log", "log_connections=on"]);
+    let project = retained_events(&server, "postgres", "public");
+    server.psql("CREATE ROLE producer LOGIN; GRANT INSERT, SELECT ON litepost_outbox TO producer");
+
+    project.good(&["enqueue", "--database", &url_of(&server, "producer"), "--topic", "t", "--payload", "{}"]);
+
+    let read_log = || server.psql("SELECT pg_read_file('log/server.log')");
+    server.psql("DO $$ BEGIN RAISE LOG 'the command has ended'; END $$");
+    litepost_testkit::until("the log is complete", || read_log().contains("the command has ended"));
+    let log = read_log();
+    assert!(log.matches("authorized: user=producer").count() == 1 && !log.contains("permission denied"), "{log}");
+}

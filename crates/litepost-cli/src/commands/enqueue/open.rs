@@ -24,7 +24,10 @@ pub(super) fn writer(location: &OutboxLocation, make: bool) -> Result<Box<dyn Pr
         }
     };
     let producer = open().map_err(|failure| failure.about(location))?;
-    crate::store::warn_if_copy(location);
+    // In PostgreSQL the check needs a second connection, and tables that a producer's role may not read.
+    if location.file().is_some() {
+        crate::copies::warn_if_copy(location);
+    }
     Ok(producer)
 }
 

@@ -103,6 +103,24 @@ fn a_command_that_changes_a_backup_warns_that_nothing_is_delivered_from_it() {
 }
 
 #[test]
+fn a_change_to_a_copy_follows_its_on_copy() {
+    for (on_copy, warning) in [("stop", "no relay delivers"), ("new", "the relay skips"), ("continue", "")] {
+        let project = retained_events();
+        project.good(&["backup", "--database", "shop.db", "saved.db"]);
+        project.write("moved.toml", format!("[app.shop]\ndatabase = 'saved.db'\non_copy = '{on_copy}'\n{SINK}"));
+        let assert_warning = |line: &str| {
+            let log = project.bad(0, &words(line));
+            assert!(log.contains(warning) && log.is_empty() == warning.is_empty(), "{line}: {log}");
+        };
+
+        assert_warning("migrate --config moved.toml");
+        project.configure(&project.read("moved.toml"));
+        assert_warning("enqueue --topic t --payload 6");
+        assert_warning("pause shop.audit --database saved.db");
+    }
+}
+
+#[test]
 fn audit_names_the_file_of_each_entry() {
     let project = tenants();
     project.good(&["pause", "shop.audit", "--database", TENANTS[1]]);
