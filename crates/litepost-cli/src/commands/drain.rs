@@ -2,6 +2,8 @@
 //!
 //! Invariant: delivers nothing itself and changes nothing, unless asked to pause the destination afterwards.
 
+mod unopened;
+
 use std::path::Path;
 use std::time::Duration;
 
@@ -23,7 +25,8 @@ use crate::operation_args::{AuditArgs, HandoverArgs};
 use crate::output::{self, BufferedStdout, harmless};
 use crate::places::{DopplerWait, OutboxSelection, SelectedOutbox};
 use crate::status_rows::findings::common_pauses;
-use crate::{clock, hints, report, store};
+use crate::status_rows::shows_relay;
+use crate::{clock, hints, replicas, report, store};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -33,7 +36,8 @@ Examples:
 
 A relay must be running. Exits with status 1 on timeout, if the destination is stopped, if a file
 cannot be read, or if events remain that are paused or held. Events that are scheduled for later do not count. If the destination
-gains topics or tables, the command also waits until the relay has applied that change.";
+gains topics or tables, the command also waits until the relay has applied that change. It waits
+for a new file of a pattern or a db_dir if that has a due event for the destination.";
 
 /// Time between two looks.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
@@ -71,20 +75,23 @@ pub(crate) fn run(command: &DrainCommand) -> Result<(), CommandError> {
     let selection =
         command.place.load_with_settings(DopplerWait::Within { began_at: began, timeout: command.timeout })?;
     selection.warn_of_missing_settings("neither new topics nor lost events of the destination are noticed");
-    let outboxes = selection.of_destination(&command.destination)?;
     let is_late = || began.elapsed() >= command.timeout;
+    let (outboxes, unopened) = wait_for_opening(command, &selection, due_by, is_late)?;
     let files = wait(command, &outboxes, due_by, is_late)?;
 
     // The cursor of a stopped destination does not show what it has.
     let stop = problem_of(&files, &command.destination, DestinationCondition::Stopped)?;
     let unreadable: Vec<String> =
         selection.unreadable_beside(&outboxes).iter().map(|file| file.path.display().to_string()).collect();
-    let done = stop.is_none() && unreadable.is_empty() && files.iter().all(|(_, backlog)| backlog.is_done());
+    let done = stop.is_none()
+        && unreadable.is_empty()
+        && unopened.is_empty()
+        && files.iter().all(|(_, backlog)| backlog.is_done());
     if done {
         outboxes.iter().try_for_each(|outbox| require_no_loss(command, &selection, outbox))?;
     }
 
-    let print = |paused| print_backlogs(command, &files, &unreadable, done, paused);
+    let print = |paused| print_backlogs(command, &files, &unreadable, &unopened, done, paused);
     if command.then_pause && done {
         let scope = OperationScope::Destination;
         let (results, _) = pause_everywhere(&selection, &command.destination, &scope, &command.hands, command.taking)?;
@@ -106,8 +113,41 @@ pub(crate) fn run(command: &DrainCommand) -> Result<(), CommandError> {
         let message = format!("events may be pending in what cannot be read: {}", harmless(&unreadable.join(", ")));
         return Err(CommandError::user(message, "run `litepost verify` for the details"));
     }
+    if !unopened.is_empty() {
+        let message =
+            format!("events are pending where no relay has begun to deliver: {}", replicas::abbreviate_list(&unopened));
+        return Err(CommandError::user(message, "start a relay, or see `litepost status`"));
+    }
     let held: i64 = files.iter().map(|(_, backlog)| backlog.held).sum();
     if done && held == 0 { Ok(()) } else { Err(CommandError::Finding) }
+}
+
+/// Waits until a relay has opened the new files that have a due event. Returns the outboxes that have a cursor then, and the names
+/// of the files that are still awaited.
+fn wait_for_opening<'a>(
+    command: &DrainCommand,
+    selection: &'a OutboxSelection,
+    due_by: Millis,
+    is_late: impl Fn() -> bool,
+) -> Result<(Vec<&'a SelectedOutbox>, Vec<String>), CommandError> {
+    let destination = &command.destination;
+    let names = |files: &[&SelectedOutbox]| files.iter().map(|file| file.location.to_string()).collect::<Vec<_>>();
+
+    let opened = selection.opened_for(destination)?;
+    let mut awaited = unopened::find_with_due_events(selection, &opened, destination, due_by);
+    if awaited.is_empty() {
+        // Without any cursor, the destination is reported as unknown.
+        return Ok((if opened.is_empty() { selection.of_destination(destination)? } else { opened }, Vec::new()));
+    }
+
+    if !command.hands.dry_run {
+        report::say(&format!("waiting for a relay to open {}", replicas::abbreviate_list(&names(&awaited))));
+        while !awaited.is_empty() && !is_late() {
+            std::thread::sleep(CONNECT_EVERY);
+            awaited.retain(|file| unopened::is_still_unopened(file, destination));
+        }
+    }
+    Ok((selection.opened_for(destination)?, names(&awaited)))
 }
 
 /// Returns each outbox's backlog once all are delivered, or when it is too late.
@@ -289,16 +329,11 @@ fn problems_by_file(
     Ok(problems)
 }
 
-/// Whether a running relay has the file. A paused or stopped file does not show that.
-fn shows_relay(problems: &[HealthProblem]) -> bool {
-    use DestinationCondition::{NoRelayRunning, Paused, Stopped};
-    !problems.iter().any(|problem| matches!(problem.condition(), NoRelayRunning | Paused | Stopped))
-}
-
 fn print_backlogs(
     command: &DrainCommand,
     files: &[(OutboxLocation, DestinationBacklog)],
     unreadable: &[String],
+    unopened: &[String],
     done: bool,
     paused: bool,
 ) -> Result<(), CommandError> {
@@ -315,12 +350,15 @@ fn print_backlogs(
         if !unreadable.is_empty() {
             answer["unreadable"] = unreadable.into();
         }
+        if !unopened.is_empty() {
+            answer["unopened"] = unopened.into();
+        }
         return output::json(&answer);
     }
     let name = harmless(&command.destination);
     let mut out = BufferedStdout::new();
     for (location, backlog) in files {
-        let name = output::outbox_prefix(location, files.len() + unreadable.len() > 1) + &name;
+        let name = output::outbox_prefix(location, files.len() + unreadable.len() + unopened.len() > 1) + &name;
         let DeliveryProgress { until, acked, retrying, waiting } = backlog.progress;
         if backlog.is_done() && waiting == 0 {
             out.line(format_args!("{name} has settled all events up to {until}"))?;

@@ -97,6 +97,15 @@ pub(crate) fn pause_everywhere(
     // A later table of a `db_dir` would overtake an earlier one that was paused before it.
     let mut outboxes = selection.of_destination(destination)?;
     outboxes.reverse();
+    for file in selection.unopened(destination, &outboxes) {
+        report::warning(
+            &format!(
+                "{} is not paused, because no relay has opened it yet",
+                output::harmless(&file.location.to_string())
+            ),
+            "a relay that opens it delivers its events; repeat this command then",
+        );
+    }
 
     let mut new = false;
     let results = file_loop::run(selection, &outboxes, |outbox| {

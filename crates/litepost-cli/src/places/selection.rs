@@ -239,6 +239,17 @@ impl OutboxSelection {
     /// The outboxes that know a destination, in the configured order of its tables. Fails if none does. For a configured
     /// destination, only the outboxes of its app are opened.
     pub(crate) fn of_destination(&self, name: &str) -> Result<Vec<&SelectedOutbox>, CommandError> {
+        let (outboxes, known_names) = self.search_destination(name)?;
+        if outboxes.is_empty() { Err(unknown_destination_error(name, known_names)) } else { Ok(outboxes) }
+    }
+
+    /// As [`OutboxSelection::of_destination`], but there may be none.
+    pub(crate) fn opened_for(&self, name: &str) -> Result<Vec<&SelectedOutbox>, CommandError> {
+        self.search_destination(name).map(|(outboxes, _)| outboxes)
+    }
+
+    /// The outboxes that know a destination, and the names of all destinations in those that were searched.
+    fn search_destination(&self, name: &str) -> Result<(Vec<&SelectedOutbox>, BTreeSet<String>), CommandError> {
         let routed_outbox = self.outboxes.iter().find(|outbox| outbox.route(name).is_some());
         let own_app = routed_outbox.and_then(SelectedOutbox::app).filter(|_| self.config().is_some());
         let is_candidate = |outbox: &&SelectedOutbox| {
@@ -259,16 +270,24 @@ impl OutboxSelection {
                 Err(failure) => return Err(failure),
             }
         }
-        if outboxes.is_empty() {
-            return Err(unknown_destination_error(name, known_names));
-        }
 
         let tables = routed_outbox.and_then(|outbox| outbox.route(name)).map_or(&[][..], |route| &route.tables);
         outboxes.sort_by_cached_key(|outbox| {
             let own_table = outbox.configured.as_ref().and_then(|file| file.table.as_ref());
             tables.iter().position(|table| Some(&table.name) == own_table).unwrap_or(tables.len())
         });
-        Ok(outboxes)
+        Ok((outboxes, known_names))
+    }
+
+    /// The tenants' and tables' files that are configured for a destination, but are not among those that a relay has `opened` for it.
+    pub(crate) fn unopened(&self, name: &str, opened: &[&SelectedOutbox]) -> Vec<&SelectedOutbox> {
+        let opened_names: BTreeSet<&Path> = opened.iter().map(|outbox| outbox.location.name()).collect();
+        without_repeats(self.outboxes.iter().filter(|outbox| {
+            outbox.route(name).is_some()
+                && (outbox.is_table() || self.app_of(outbox).is_some_and(App::is_pattern))
+                && !opened_names.contains(outbox.location.name())
+                && outbox.location.exists()
+        }))
     }
 
     /// The files that were left out because they cannot be read.

@@ -2,6 +2,7 @@
 
 mod flags;
 mod lists;
+mod new_files;
 mod rewind;
 
 use litepost_testkit::cli::Project;
