@@ -142,7 +142,9 @@ impl StatusRow {
             self.condition = None;
             self.assessed.clear();
             let problems: Vec<_> = self.outboxes.iter().flat_map(|file| file.status.problems.clone()).collect();
-            problems.into_iter().for_each(|problem| self.note(problem));
+            for problem in problems {
+                self.note(problem);
+            }
         }
     }
 

@@ -49,7 +49,7 @@ impl TableFiles {
             let scope = match (order.is_kept_by_writer, is_drain) {
                 (false, _) => WaitScope::AllTables,
                 (true, true) => WaitScope::FinishedTables,
-                (true, false) => WaitScope::NoTables,
+                (true, false) => WaitScope::Nothing,
             };
 
             let table_index = order.tables.iter().position(|table| *table == file.table)?;

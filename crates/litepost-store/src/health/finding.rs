@@ -122,11 +122,7 @@ fn describe_problem<'a>(problem: &'a HealthProblem, destination: &str) -> (Strin
         HealthProblem::AwaitingTurn { age_ms } => return describe_wait_for_turn(*age_ms),
         HealthProblem::OrderPostponed => (postponement::SUMMARY.into(), None, postponement::NEXT_STEP),
         HealthProblem::LanesUnchanged => return describe_unchanged_lanes(),
-        HealthProblem::NotOpened => (
-            "the relay has not opened this file yet".into(),
-            None,
-            "if this lasts, look for long calls in other files, and see the relay's log",
-        ),
+        HealthProblem::NotOpened => return describe_unopened_file(),
         HealthProblem::PastOutage { error } => (
             "the destination was unavailable when last tried".into(),
             Some(&**error),
@@ -174,6 +170,11 @@ fn describe_handover(requester: &str) -> (String, Option<&'static str>, String) 
 fn describe_unchanged_lanes() -> (String, Option<&'static str>, String) {
     let summary = "the configured lanes, ordering or priority are not in effect yet".into();
     (summary, None, "once a relay has loaded them, the change of lanes waits for running calls".into())
+}
+
+fn describe_unopened_file() -> (String, Option<&'static str>, String) {
+    let next_step = "if this lasts, look for long calls in other files, and see the relay's log";
+    ("the relay has not opened this file yet".into(), None, next_step.into())
 }
 
 fn describe_wait_for_turn(age_ms: i64) -> (String, Option<&'static str>, String) {

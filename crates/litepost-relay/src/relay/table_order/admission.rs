@@ -27,7 +27,7 @@ pub(super) enum WaitScope {
     /// A writer's host waits for the others itself, because they can share a call.
     FinishedTables,
     /// The same outside a drain, where no table finishes. The gate only passes on flush requests.
-    NoTables,
+    Nothing,
 }
 
 #[derive(Clone)]
@@ -83,7 +83,7 @@ impl EarlierTables {
     }
 
     pub(super) fn admits_everything(&self) -> bool {
-        self.scope == WaitScope::NoTables
+        self.scope == WaitScope::Nothing
     }
 
     pub(super) fn request_flush(&self) {

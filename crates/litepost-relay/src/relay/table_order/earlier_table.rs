@@ -7,6 +7,7 @@ use litepost::sqloutbox::TableBacklog;
 use litepost_core::{DeliveryStop, Millis, StopReason};
 use litepost_engine::DrainOutcome;
 use litepost_store::breaker::BreakerState;
+use litepost_store::snapshot::Cursor;
 
 use super::file::{FileProgress, TableFile};
 
@@ -130,7 +131,7 @@ fn running_state(table: &str, destination: &str, backlog: &TableBacklog, progres
 
 /// Whether the table has stopped because the destination lacks statements that it had confirmed.
 pub(super) fn has_lost_data(backlog: &TableBacklog) -> bool {
-    backlog.cursors.iter().filter_map(|cursor| cursor.stop()).any(|stop| stop.reason == StopReason::DestinationBehind)
+    backlog.cursors.iter().filter_map(Cursor::stop).any(|stop| stop.reason == StopReason::DestinationBehind)
 }
 
 /// Whether `error` reports a stop that needs an operator, rather than an outage.
