@@ -125,6 +125,21 @@ def test_a_row_that_always_times_out_uses_an_attempt_after_fifteen_seconds(tmp_p
     assert serve(tmp_path, writer, rows(1)) == ["deferred"] * 3 + ["rejected"]
 
 
+def test_the_lookup_after_a_failed_call_shares_its_fifteen_seconds(tmp_path, writer, clock):
+    timeouts = []
+
+    def hang(statements):
+        if timeouts or is_write(statements):
+            clock.now += 5
+            timeouts.append(statements)
+            raise TimeoutError
+
+    writer.before = hang
+
+    assert serve(tmp_path, writer, rows(1), max_batches=2) == ["deferred", "unavailable"]
+    assert len(timeouts) == 4
+
+
 def test_a_size_that_has_failed_is_not_sent_whole_again(tmp_path, writer):
     def refuse_large_calls(statements):
         if is_write(statements) and len(statements) > 4:

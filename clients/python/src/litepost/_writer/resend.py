@@ -66,7 +66,9 @@ class ResendPolicy:
 
     def __init__(self) -> None:
         self._calls = _Streak()
-        self._queries = _Streak()
+        """The failed calls with events, since one was last delivered or rejected."""
+        self._unanswered = _Streak()
+        """The failed calls, also those with our own statements, since the writer last confirmed anything."""
         self._suspect_ids: set[str] = set()
         """The events whose call has failed too often. They are not resent again, also after other events succeed."""
         self._max_whole_size = math.inf
@@ -92,11 +94,13 @@ class ResendPolicy:
             return None
 
         self._calls.extend()
+        self._unanswered.extend()
         ids = {entry.event["id"] for entry in sent}
-        if sent[0].failed or self._queries.is_over_limit or not ids.isdisjoint(self._suspect_ids):
+        if sent[0].failed or not ids.isdisjoint(self._suspect_ids):
             return None
         if self._calls.is_over_limit:
             self._suspect_ids = ids.union(self._suspect_ids if len(self._suspect_ids) < _MAX_SUSPECTS else ())
+        if self._calls.is_over_limit or self._unanswered.is_over_limit:
             return None
 
         # The call may be too large, or contain the cause.
@@ -113,12 +117,12 @@ class ResendPolicy:
         if not is_transient(error):
             return None
 
-        self._queries.extend()
-        return None if self._queries.is_over_limit else _QUERY_PAUSE_STEP_S * self._queries.length
+        self._unanswered.extend()
+        return None if self._unanswered.is_over_limit else _QUERY_PAUSE_STEP_S * self._unanswered.length
 
     def note_answer(self) -> None:
         """The writer has confirmed a statement, which may be a query."""
-        self._queries.end()
+        self._unanswered.end()
 
     def note_progress(self) -> None:
         """An event was delivered or rejected."""
