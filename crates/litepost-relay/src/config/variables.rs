@@ -17,6 +17,8 @@ pub struct VariableSources {
     dotenv: dotenv::DotenvEntries,
     doppler: Option<BTreeMap<String, String>>,
     doppler_timeout: Option<std::time::Duration>,
+    /// The message and the hint of a failed fetch, so that each further variable does not wait again.
+    doppler_failure: Option<(String, String)>,
 }
 
 impl std::fmt::Debug for VariableSources {
@@ -81,16 +83,25 @@ impl VariableSources {
         if self.doppler.is_some() {
             return Ok(());
         }
-        self.doppler = Some(match self.require_valid("DOPPLER_TOKEN")? {
+        if let Some((message, hint)) = self.doppler_failure.clone() {
+            return Err(ConfigError::Variables { message, hint });
+        }
+
+        let secrets = match self.require_valid("DOPPLER_TOKEN")? {
             Some(token) if !token.is_empty() => doppler::fetch(&doppler::DopplerRequest {
                 token: token.into(),
                 host: self.require_valid("DOPPLER_API_HOST")?,
                 project: self.require_valid("DOPPLER_PROJECT")?,
                 config: self.require_valid("DOPPLER_CONFIG")?,
                 total_timeout: self.doppler_timeout,
-            })?,
-            _ => BTreeMap::new(),
-        });
+            }),
+            _ => Ok(BTreeMap::new()),
+        };
+        if let Err(ConfigError::Variables { message, hint }) = &secrets {
+            self.doppler_failure = Some((message.clone(), hint.clone()));
+        }
+
+        self.doppler = Some(secrets?);
         Ok(())
     }
 
