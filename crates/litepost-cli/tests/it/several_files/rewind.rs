@@ -148,8 +148,11 @@ fn lost_warns_of_a_later_table_that_has_delivered_newer_statements() {
 
     project.execute("remote.sqlite", "PRAGMA journal_mode = DELETE");
     std::fs::copy(project.path("backup.sqlite"), project.path("remote.sqlite")).unwrap();
+    // A paused table does not notice its loss, so the later one does not wait for it.
+    project.good(&words("pause shop.copy --database data/orders.db"));
     insert(&project, "lines");
     assert_eq!(remote_rows(&project), [1, 1, 0]);
+    project.good(&words("resume shop.copy"));
 
     let warnings = project.bad(0, &["rewind", "shop.copy", "--lost"]);
     assert!(warnings.contains("data/lines.db: events 1 to 1 are delivered, and are newer"), "{warnings}");
