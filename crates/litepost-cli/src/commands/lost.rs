@@ -39,9 +39,9 @@ pub(super) fn check_for_loss(
     selected: &SelectedOutbox,
     destination_name: &str,
 ) -> Result<LossCheckOutcome, CommandError> {
-    let Ok(Some((outbox, destination))) = selection.connect_route(selected, destination_name) else {
-        return Ok(LossCheckOutcome::Unknown);
-    };
+    // A configuration that has failed to load would only be loaded again, for an error that is not shown here.
+    let route = selection.settings().and_then(|_| selection.connect_route(selected, destination_name).ok().flatten());
+    let Some((outbox, destination)) = route else { return Ok(LossCheckOutcome::Unknown) };
     let name = harmless(destination_name);
 
     // `asking` blocks on the future. The outer error is the runtime's, and the inner one the store's.

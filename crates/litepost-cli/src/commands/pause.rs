@@ -93,10 +93,9 @@ pub(crate) fn pause_everywhere(
 ) -> Result<(FileResults, bool), CommandError> {
     let operation = Operation::Pause { destination: destination.into(), scope: scope.clone() };
     selection.check_operation(&operation)?;
+    selection.warn_of_unknown_table_order();
 
-    // A later table of a `db_dir` would overtake an earlier one that was paused before it.
-    let mut outboxes = selection.of_destination(destination)?;
-    outboxes.reverse();
+    let mut outboxes = selection.opened_for(destination)?;
     for file in selection.unopened(destination, &outboxes) {
         report::warning(
             &format!(
@@ -106,6 +105,13 @@ pub(crate) fn pause_everywhere(
             "a relay that opens it delivers its events; repeat this command then",
         );
     }
+    if outboxes.is_empty() {
+        // This reports the destination as unknown.
+        outboxes = selection.of_destination(destination)?;
+    }
+
+    // A later table of a `db_dir` would overtake an earlier one that was paused before it.
+    outboxes.reverse();
 
     let mut new = false;
     let results = file_loop::run(selection, &outboxes, |outbox| {
@@ -144,6 +150,8 @@ pub(crate) fn resume_everywhere(
     taking: HandoverArgs,
 ) -> Result<(FileResults, usize), CommandError> {
     let operation = Operation::Resume { destination: destination.into(), scope: scope.clone() };
+    selection.warn_of_unknown_table_order();
+
     let mut lines = 0;
     let results = file_loop::run(selection, &selection.of_destination(destination)?, |outbox| {
         let result = hands.run_or_skip(&outbox.location, taking, &operation, |outcome| {

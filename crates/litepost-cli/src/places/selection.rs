@@ -159,6 +159,14 @@ impl OutboxSelection {
         }
     }
 
+    /// Warns if a flag selects several files, and the configuration that may order them cannot be loaded.
+    pub(crate) fn warn_of_unknown_table_order(&self) {
+        if self.outboxes.len() > 1 {
+            self.flag_settings
+                .warn_if_broken("the order of the tables is not known, and a later one may overtake an earlier one");
+        }
+    }
+
     /// The configuration, if it selects the outboxes.
     pub(crate) fn config(&self) -> Option<&Config> {
         if let OutboxSource::Config(config) = &self.source { Some(config) } else { None }

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
-use litepost_relay::config::{App, Config, LoadPurpose, OnCopy, OutboxFile};
+use litepost_relay::config::{App, Config, ConfigError, LoadPurpose, OnCopy, OutboxFile, Severity};
 use litepost_relay::stores::OutboxLocation;
 
 use crate::failure::CommandError;
@@ -60,8 +60,12 @@ pub(crate) fn on_copy_of(location: &OutboxLocation) -> OnCopy {
 pub(super) enum FlagSettings {
     #[default]
     Absent,
-    /// The path of one that cannot be loaded.
-    Broken(PathBuf),
+    /// One that cannot be loaded.
+    Broken {
+        path: PathBuf,
+        /// Its first error. `litepost check` may not find that, because it waits longer for Doppler.
+        cause: Option<String>,
+    },
     Loaded {
         config: Box<Config>,
         files_by_real_name: HashMap<PathBuf, OutboxFile>,
@@ -74,8 +78,9 @@ impl FlagSettings {
         let Some(path) = path.map(Path::to_owned).or_else(|| Config::find(Path::new("")).ok()) else {
             return Self::Absent;
         };
-        let Ok(config) = load_config(&path, LoadPurpose::Look, database, doppler_wait) else {
-            return Self::Broken(path);
+        let config = match load_config(&path, LoadPurpose::Look, database, doppler_wait) {
+            Ok(config) => config,
+            Err(failure) => return Self::Broken { path, cause: first_error(&failure) },
         };
 
         // Reversed, so that the first app of a shared file is kept.
@@ -89,7 +94,7 @@ impl FlagSettings {
     }
 
     pub(super) fn broken_path(&self) -> Option<&Path> {
-        if let Self::Broken(path) = self { Some(path) } else { None }
+        if let Self::Broken { path, .. } = self { Some(path) } else { None }
     }
 
     /// The configuration of the outbox at `location`, however the two paths are spelled, and whichever role connects.
@@ -117,10 +122,13 @@ impl FlagSettings {
 
     pub(super) fn warn_if_broken(&self, consequence: &str) {
         // A missing path may be a URL with a password.
-        if let Some(path) = self.broken_path().filter(|path| path.exists()) {
+        if let Self::Broken { path, cause } = self
+            && path.exists()
+        {
             let path = path.to_string_lossy();
+            let cause = cause.as_ref().map(|error| format!("\n  cause: {error}")).unwrap_or_default();
             report::say(&format!(
-                "warning: {path} cannot be loaded, so {consequence}\n  hint: run `litepost check --config {}` to see why",
+                "warning: {path} cannot be loaded, so {consequence}{cause}\n  hint: run `litepost check --config {}` to see why",
                 quoted(&path)
             ));
         }
@@ -166,6 +174,12 @@ fn load_config(
     let config = super::read_config(Some(path), purpose, doppler_wait);
     let _ = given_url.map(|url| url.register());
     config
+}
+
+fn first_error(failure: &CommandError) -> Option<String> {
+    let CommandError::Config(error) = failure else { return None };
+    let ConfigError::Invalid { problems, .. } = &**error else { return None };
+    problems.iter().find(|problem| problem.severity == Severity::Error).map(|problem| problem.message.clone())
 }
 
 /// The outbox in PostgreSQL that differs from `location` only in the role of its URL. Each role can have a schema of its own, so

@@ -204,6 +204,7 @@ fn replay_in_order(
     let operation = Operation::ReplayInOrder { destination: destination.into(), scope: scope.clone() };
     operation.validate()?;
     filters.check(selection)?;
+    selection.warn_of_unknown_table_order();
 
     let mut outboxes = selection.existing();
     if outboxes.len() > 1 {
@@ -333,10 +334,11 @@ fn summarize(command: &ReplayCommand, replays: ReplayProgress, results: &FileRes
             let held = command.hands.would("are no longer", "would no longer be");
             out.line(format_args!("{n} {replayed} ahead of their keys' pending events; those keys {held} held"))?;
         }
-        n if n > 1 && replays.put_back && command.which.by.key.is_none() => {
+        n if replays.put_back && command.which.by.topic.is_some() && command.which.by.key.is_none() => {
             let replayed = command.hands.would("replayed", "would be replayed");
+            let held = if n == 1 { "it held" } else { "they held" };
             let released = command.hands.would("are released", "would be released");
-            out.line(format_args!("{n} {replayed} in order; the events that were held behind them {released}"))?;
+            out.line(format_args!("{n} {replayed} in order; the events that {held} {released}"))?;
         }
         n if replays.put_back => {
             let (replayed, held) = (

@@ -2,7 +2,7 @@
 
 use litepost_testkit::cli::Project;
 
-use super::{SINK, TENANTS, count, enqueue_statement, tenants, words};
+use super::{SINK, TENANTS, count, enqueue_statement, tables, tenants, words};
 
 /// An outbox with five delivered events, which its configuration retains.
 fn retained_events() -> Project {
@@ -51,6 +51,17 @@ fn a_broken_configuration_does_not_block_the_flags() {
     assert_eq!(count(&project, "shop.db", "litepost_outbox"), 1);
     assert_eq!(project.litepost(&["pause", "shop.audit", "--database", "shop.db"]).stderr, "");
     assert!(project.bad(0, &["forget", "shop.audit", "--database", "shop.db"]).contains("cannot be loaded"));
+}
+
+#[test]
+fn pause_and_resume_warn_if_they_cannot_load_the_order_of_the_tables() {
+    let project = tables("");
+    project.configure("[app.shop");
+
+    for command in ["pause", "resume"] {
+        let warning = project.bad(0, &[command, "shop.copy", "--db-dir", "data"]);
+        assert!(warning.contains("the order of the tables is not known"), "{warning}");
+    }
 }
 
 #[test]
@@ -140,7 +151,7 @@ mod system {
         let project = retained_events();
         let silent_doppler = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = silent_doppler.local_addr().unwrap();
-        project.configure(&project.read("litepost.toml").replace("7d", "${RETAIN}"));
+        project.configure(&project.read("litepost.toml").replace("'7d'", "'${RETAIN}'\nlease = '${LEASE}'"));
         project.write(".env", format!("DOPPLER_API_HOST=http://{address}\nDOPPLER_TOKEN=dp.st.made-up\n"));
         let start = |line: &str| project.start(&[&words(line)[..], &["--database", "shop.db"]].concat());
 
@@ -156,10 +167,15 @@ mod system {
         for mut command in brief.map(start) {
             command.wait();
             // The first request takes 15 seconds to fail, and is then retried.
-            assert!(!command.log().contains("cannot fetch secrets"), "{}", command.log());
+            assert!(!command.log().contains("; retrying in"), "{}", command.log());
         }
+        // Each command has asked once, although two variables are missing.
+        silent_doppler.set_nonblocking(true).unwrap();
+        let requests: Vec<_> = silent_doppler.incoming().map_while(Result::ok).collect();
+        assert_eq!(requests.len(), waiting.len() + brief.len());
 
-        std::thread::sleep(std::time::Duration::from_secs(1));
+        assert!(project.bad(0, &words("drain shop.audit --timeout 0 --database shop.db")).contains("from Doppler"));
+
         for mut command in waiting {
             assert!(command.is_running(), "{}", command.log());
         }

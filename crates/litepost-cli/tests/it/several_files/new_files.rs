@@ -88,6 +88,7 @@ fn pause_warns_of_a_new_file() {
 
     let warnings = project.bad(0, &["pause", "shop.audit"]);
     assert!(warnings.contains("tenants/new.db is not paused") && !warnings.contains("old.db"), "{warnings}");
+    assert!(project.bad(1, &["pause", "shop.audit", "--database", NEW]).contains("tenants/new.db is not paused"));
 }
 
 #[test]
