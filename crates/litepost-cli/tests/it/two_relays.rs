@@ -43,10 +43,10 @@ impl Relays {
     /// Freezes a relay at a moment when it holds no lock of a database that keeps others out: nobody could take it from
     /// a process that stands still. Asking for the write lock would not tell: a checkpoint holds others, by which SQLite
     /// makes a reader give up after ten seconds.
-    fn freeze(&self, place: &Place, pid: u32) {
+    fn freeze(&self, pid: u32) {
         for _ in 0..2_000 {
             self.signal(pid, Signal::STOP);
-            if !keeps_others_out(place, pid) {
+            if !keeps_others_out(pid) {
                 return;
             }
             self.signal(pid, Signal::CONT);
@@ -56,28 +56,24 @@ impl Relays {
     }
 }
 
-/// Whether a process that stands still has an exclusive lock on one of the databases or their shared memory
-/// (proc_locks(5)).
-fn keeps_others_out(place: &Place, pid: u32) -> bool {
+/// Whether a process that stands still has an exclusive lock on one of the databases or their shared memory.
+fn keeps_others_out(pid: u32) -> bool {
+    // A thread can end, or close a file, before it stops.
+    let read_each = |directory: &str, suffix: &str| -> Vec<String> {
+        let entries = std::fs::read_dir(format!("/proc/{pid}/{directory}")).unwrap();
+        let paths = entries.map(|entry| format!("{}{suffix}", entry.unwrap().path().display()));
+        paths.filter_map(|path| std::fs::read_to_string(path).ok()).collect()
+    };
+
     until("it stands still", || {
         // proc_pid_stat(5): the state follows the name in parentheses.
-        let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap();
-        stat.rsplit_once(") ").is_some_and(|(_, rest)| rest.starts_with('T'))
+        let is_stopped = |stat: &String| stat.rsplit_once(") ").is_some_and(|(_, rest)| rest.starts_with('T'));
+        read_each("task", "/stat").iter().all(is_stopped)
     });
-    let files = ["shop.db", "shop.db-shm", "copy.db", "copy.db-shm"];
-    let inodes: Vec<String> = files
-        .iter()
-        .filter_map(|file| std::fs::metadata(place.path(file)).ok())
-        .map(|metadata| std::os::unix::fs::MetadataExt::ino(&metadata).to_string())
-        .collect();
-    let pid = pid.to_string();
-    std::fs::read_to_string("/proc/locks").unwrap().lines().any(|line| {
-        let words: Vec<&str> = line.split_whitespace().collect();
-        let inode = words.get(5).and_then(|file| file.rsplit(':').next());
-        words.get(3) == Some(&"WRITE")
-            && words.get(4) == Some(&pid.as_str())
-            && inode.is_some_and(|inode| inodes.iter().any(|one| one == inode))
-    })
+
+    // proc_pid_fdinfo(5). A read of `/proc/locks` skips lines while other processes release their locks.
+    let files = read_each("fdinfo", "");
+    files.iter().flat_map(|file| file.lines()).any(|line| line.contains(" POSIX ") && line.contains(" WRITE "))
 }
 
 fn look<T: rusqlite::types::FromSql>(place: &Place, file: &str, sql: &str) -> Option<T> {
@@ -90,6 +86,24 @@ fn holder(place: &Place) -> Option<u32> {
         look(place, "shop.db", "SELECT max(holder) FROM litepost_cursor WHERE destination = 'shop.audit'")?;
     let holder: serde_json::Value = serde_json::from_str(&text).unwrap();
     holder["pid"].as_u64().and_then(|pid| u32::try_from(pid).ok())
+}
+
+/// Waits until a process has the lane of the file destination, and returns its id.
+fn await_holder(place: &Place) -> u32 {
+    let mut pid = None;
+    until("somebody has the lane", || {
+        pid = holder(place);
+        pid.is_some()
+    });
+    pid.unwrap()
+}
+
+/// Waits until another relay has taken the lane from a frozen one. If that one has the file locked, the other returns the lane at
+/// once, so only the fencing token shows it.
+fn await_takeover(place: &Place, frozen: u32) {
+    let token = || look::<i64>(place, "shop.db", "SELECT token FROM litepost_cursor WHERE destination = 'shop.audit'");
+    let token_when_frozen = token();
+    until("the other takes over", || token() > token_when_frozen || holder(place).is_some_and(|pid| pid != frozen));
 }
 
 fn produce(place: &Place, stop: &AtomicBool) -> i64 {
@@ -138,16 +152,14 @@ mod system {
             until("the first delivers", || holder(&place).is_some());
             relays.start(&place);
             for _ in 0..2 {
-                until("somebody has the lane", || holder(&place).is_some());
-                let frozen = holder(&place).unwrap();
-                relays.freeze(&place, frozen);
-                until("the other takes over", || holder(&place).is_some_and(|pid| pid != frozen));
+                let frozen = await_holder(&place);
+                relays.freeze(frozen);
+                await_takeover(&place, frozen);
                 std::thread::sleep(Duration::from_millis(300));
                 relays.signal(frozen, Signal::CONT);
                 std::thread::sleep(Duration::from_millis(300));
             }
-            until("somebody has the lane", || holder(&place).is_some());
-            let killed = holder(&place).unwrap();
+            let killed = await_holder(&place);
             relays.signal(killed, Signal::KILL);
             until("the other takes over", || holder(&place).is_some_and(|pid| pid != killed));
             stop.store(true, Ordering::Release);
