@@ -89,6 +89,7 @@ pub(crate) fn run(command: &DrainCommand) -> Result<(), CommandError> {
         && files.iter().all(|(_, backlog)| backlog.is_done());
     if done {
         outboxes.iter().try_for_each(|outbox| require_no_loss(command, &selection, outbox))?;
+        selection.warn_of_missing_connections("lost events of the destination are not noticed");
     }
 
     let print = |paused| print_backlogs(command, &files, &unreadable, &unopened, done, paused);

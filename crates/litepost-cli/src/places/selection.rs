@@ -159,6 +159,16 @@ impl OutboxSelection {
         }
     }
 
+    /// Warns with `consequence` if a flag selects the files, and their connections were needed but could not be loaded.
+    pub(crate) fn warn_of_missing_connections(&self, consequence: &str) {
+        if let Some(config) = self.flag_settings.config().filter(|_| self.connected_files.has_failed()) {
+            report::warning(
+                &harmless(&format!("the connections of {} cannot be loaded, so {consequence}", config.source.name())),
+                "run `litepost check`; if Doppler is slow, give a longer --timeout",
+            );
+        }
+    }
+
     /// Warns if a flag selects several files, and the configuration that may order them cannot be loaded.
     pub(crate) fn warn_of_unknown_table_order(&self) {
         if self.outboxes.len() > 1 {

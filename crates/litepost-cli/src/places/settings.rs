@@ -161,6 +161,10 @@ impl ConnectedFiles {
         let repeated_failure = || CommandError::user("the configuration cannot be loaded", "run `litepost check`");
         files.as_ref().ok_or_else(|| load_failure.unwrap_or_else(repeated_failure))
     }
+
+    pub(super) fn has_failed(&self) -> bool {
+        self.0.get().is_some_and(Option::is_none)
+    }
 }
 
 /// Loads a configuration, and keeps the password and options of a URL that `--database` gives for the same outbox.
