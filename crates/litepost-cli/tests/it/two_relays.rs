@@ -41,7 +41,7 @@ impl Relays {
     }
 
     /// Freezes a relay at a moment when it holds no lock of a database that keeps others out: nobody could take it from
-    /// a process that stands still. Asking for the write lock would not tell: a checkpoint holds others, by which SQLite
+    /// a stopped process. Asking for the write lock would not tell: a checkpoint holds others, by which SQLite
     /// makes a reader give up after ten seconds.
     fn freeze(&self, pid: u32) {
         for _ in 0..2_000 {
@@ -56,7 +56,7 @@ impl Relays {
     }
 }
 
-/// Whether a process that stands still has an exclusive lock on one of the databases or their shared memory.
+/// Whether a stopped process has an exclusive lock on one of the databases or their shared memory.
 fn keeps_others_out(pid: u32) -> bool {
     // A thread can end, or close a file, before it stops.
     let read_each = |directory: &str, suffix: &str| -> Vec<String> {
