@@ -121,11 +121,14 @@ async function finishFileOperations() {
   while (isBusy() && performance.now() < deadline) await sleep(1);
 }
 
-/** Whether a server listens on a TCP port. Unlike the list of active resources, the report includes those with `unref`. */
-function listensOnPort() {
+/** Whether a server may listen on a TCP port. Unlike the list of active resources, the report includes those with `unref`. */
+function mayHoldPort() {
   // Otherwise the report looks up the name of every peer.
   Object.assign(process.report, { excludeNetwork: true });
   const { libuv: handles } = /** @type {{ libuv: Record<string, unknown>[] }} */ (process.report.getReport());
+
+  // Node.js always lists its event loop. Bun lists nothing, not even its servers.
+  if (handles.length === 0) return true;
   return handles.some((handle) => handle.type === "tcp" && handle.is_active && !handle.remoteEndpoint);
 }
 
@@ -134,7 +137,7 @@ async function flushLibraries() {
   if (process.listenerCount("beforeExit") === 0) return;
 
   // After a reload, the next process is already starting, and needs the port.
-  const mayWait = !listensOnPort();
+  const mayWait = !mayHoldPort();
   try {
     process.emit("beforeExit", 0);
   } catch (error) {

@@ -234,6 +234,8 @@ for (const [server, expected] of [
   ["", "began sent"],
   ["listen()", "began"],
   ["listen().unref()", "began"],
+  // Bun's report lists no handles.
+  ["listen(); process.report.getReport = () => ({ libuv: [] })", "began"],
 ]) {
   test(`a clean exit emits beforeExit, and waits unless it holds a port: ${server || "no server"}`, (t) => {
     const app = site(t, "./report.cjs:run", [["a", "x"]]);
