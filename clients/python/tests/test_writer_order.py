@@ -105,6 +105,26 @@ def test_an_outage_that_ends_during_a_call_lets_no_child_pass(writer, db_dir):
     assert writer.db.execute("SELECT * FROM child").fetchall() == []
 
 
+def test_an_outage_that_ends_during_a_resend_lets_no_child_pass(writer, db_dir):
+    def end_outage(statements):
+        return [LOCKED, *(writer.execute(*statement) for statement in statements[1:])]
+
+    faults = [refuse, end_outage]
+
+    def fail_inserts(statements):
+        is_insert = statements[0][0].startswith("INSERT") and statements[0][1]
+        return faults.pop(0)(statements) if is_insert and faults else None
+
+    writer.before = fail_inserts
+    options = db_dir | {"tables": {table: {"dedupe": "outbox_seq"} for table in TABLES}}
+
+    first, second = converse(writer, options, [TABLES, TABLES])
+
+    assert kinds(first) == ["deferred"] * 2
+    assert OK not in second
+    assert writer.db.execute("SELECT * FROM child").fetchall() == []
+
+
 @pytest.mark.parametrize(("renewal", "expected"), [(1, "deferred"), (0, "ok")])
 def test_a_parent_in_another_relay_is_awaited_while_that_relay_lives(
     tmp_path, writer, db_dir, clock, renewal, expected
