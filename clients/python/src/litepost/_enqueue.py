@@ -10,9 +10,11 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, cast
 from uuid import UUID
 
+from ._caller import SourceLine, caller_line
 from ._postgres import enqueue as postgres
 from ._postgres import steps
-from .connections import Connection, Runner, require_transaction_before_reload, runner
+from ._uncommitted import watch
+from .connections import Connection, Runner, require_transaction_before_reload, runner_and_sqlalchemy_connection
 from .errors import translate
 from .event import (
     INSERT_NEXT,
@@ -58,7 +60,7 @@ def enqueue(
     """
     require_transaction_before_reload(conn, payload)
     row = make_row(topic, payload, key, type, headers, version, dedup_key, source, deliver_after, expires_at, id)
-    return write(runner(conn), row)
+    return _write_watched(conn, row)
 
 
 def enqueue_statement(
@@ -93,7 +95,7 @@ def enqueue_statement(
         expires_at=expires_at,
         id=id,
     )
-    return write(runner(conn), event.row())
+    return _write_watched(conn, event.row())
 
 
 def enqueue_many(conn: Connection, events: Iterable[Event]) -> list[Enqueued]:
@@ -103,7 +105,26 @@ def enqueue_many(conn: Connection, events: Iterable[Event]) -> list[Enqueued]:
     for event in events:
         require_transaction_before_reload(conn, event.payload)
         rows.append(event.row())
-    return write_many(runner(conn), rows)
+    return write_many_watched(conn, rows, caller_line())
+
+
+def _write_watched(conn: Connection, row: Row) -> Enqueued:
+    run, sqlalchemy_connection = runner_and_sqlalchemy_connection(conn)
+    result = write(run, row)
+    if sqlalchemy_connection is not None and not result.duplicate:
+        watch(sqlalchemy_connection, caller_line(), row)
+    return result
+
+
+def write_many_watched(conn: Connection, rows: list[Row], line: SourceLine) -> list[Enqueued]:
+    """Writes rows. A warning names ``line`` if they are in a SQLAlchemy transaction that nobody ends."""
+    run, sqlalchemy_connection = runner_and_sqlalchemy_connection(conn)
+    results = write_many(run, rows)
+    if sqlalchemy_connection is not None:
+        for row, result in zip(rows, results, strict=True):
+            if not result.duplicate:
+                watch(sqlalchemy_connection, line, row)
+    return results
 
 
 def write(run: Runner | steps.Driver, row: Row) -> Enqueued:

@@ -21,6 +21,7 @@ __all__ = [
     "is_unchanged_engine_session",
     "main_bind",
     "main_connection",
+    "open_savepoints",
     "outlast_savepoint",
     "pooled",
     "require_supported",
@@ -217,6 +218,16 @@ def _has_outbox(connection: Any) -> bool:
     return bool(connection.exec_driver_sql("SELECT 1 FROM main.sqlite_master WHERE name = 'litepost_outbox'").all())
 
 
+def open_savepoints(connection: Any) -> tuple[str, ...]:
+    """The names of the open ``begin_nested()`` blocks, the innermost first."""
+    names: tuple[str, ...] = ()
+    nested = connection.get_nested_transaction()
+    while nested is not None:
+        names += (nested._savepoint,)
+        nested = nested._previous_nested
+    return names
+
+
 _listening: WeakSet[Any] = WeakSet()
 _outermost: WeakKeyDictionary[Any, str] = WeakKeyDictionary()
 
@@ -228,12 +239,10 @@ def outlast_savepoint(connection: Any) -> None:
     releasing it commits. So a second savepoint of the same name is created just before the RELEASE, which then
     releases only that one. The first ends with the caller's own commit or rollback.
     """
-    nested = connection.get_nested_transaction()
-    if nested is None or not _begins_on_write(_driver(connection)):
+    savepoints = open_savepoints(connection)
+    if not savepoints or not _begins_on_write(_driver(connection)):
         return
-    while nested._previous_nested is not None:
-        nested = nested._previous_nested
-    _outermost.setdefault(connection.get_transaction(), nested._savepoint)
+    _outermost.setdefault(connection.get_transaction(), savepoints[-1])
     if connection not in _listening:
         from sqlalchemy import event
 

@@ -11,17 +11,18 @@ from typing import Any, Protocol
 from uuid import UUID
 
 from . import _sqlite, schema
+from ._caller import caller_line
 from ._cancel import columns as cancel_columns
 from ._cancel import write as write_cancel
 from ._database import AsyncEngine, is_asynchronous
-from ._enqueue import write_many
+from ._enqueue import write_many_watched
 from ._postgres import drivers
 from ._postgres import enqueue as postgres
 from ._postgres import schema as postgres_schema
 from ._postgres.source import aapply
-from ._postgres.steps import Driver, Steps, T
+from ._postgres.steps import Steps, T
 from ._sqlalchemy import unscoped
-from .connections import NoTransaction, Runner, runner
+from .connections import NoTransaction, runner
 from .event import Enqueued, Event, Key, Payload, Row, Time, Version, statement_event
 from .statement import Args
 
@@ -124,7 +125,7 @@ async def cancel(
 ) -> bool:
     """Cancels a scheduled event in the transaction that is open on ``conn``; see :func:`litepost.cancel`."""
     selected = cancel_columns(id, topic, dedup_key)
-    return await _run(conn, postgres.cancel(selected), lambda run: write_cancel(run, selected))
+    return await _run(conn, postgres.cancel(selected), lambda sync: write_cancel(runner(sync), selected))
 
 
 async def migrate(
@@ -146,20 +147,18 @@ async def migrate(
 
 
 async def _write(conn: Any, rows: list[Row]) -> list[Enqueued]:
-    return await _run(conn, postgres.write(rows), lambda run: write_many(run, rows))
+    # The synchronous part runs on another stack.
+    line = caller_line()
+    return await _run(conn, postgres.write(rows), lambda sync: write_many_watched(sync, rows, line))
 
 
-async def _run(conn: Any, steps: Steps[T], write: Callable[[Runner | Driver], T]) -> T:
-    """Runs ``steps`` on an asynchronous PostgreSQL driver, and ``write`` on any other connection."""
+async def _run(conn: Any, steps: Steps[T], write: Callable[[Any], T]) -> T:
+    """Runs ``steps`` on an asynchronous PostgreSQL driver, and ``write`` on the synchronous side of any other."""
     conn = unscoped(conn)
     if drivers.is_asynchronous(conn):
         return await postgres.run_in_turn(conn, steps)
     if hasattr(conn, "run_sync"):
-
-        def work(sync: Any) -> T:
-            return write(runner(sync))
-
-        written: T = await conn.run_sync(work)
+        written: T = await conn.run_sync(write)
         return written
     if hasattr(conn, "in_transaction") and type(conn).__module__.partition(".")[0] == "aiosqlite":
         return await _aiosqlite(conn, write)
@@ -168,12 +167,12 @@ async def _run(conn: Any, steps: Steps[T], write: Callable[[Runner | Driver], T]
     raise TypeError(f"this connection is synchronous ({found.__class__.__name__}); use litepost.enqueue(...)")
 
 
-async def _aiosqlite(conn: Any, write: Callable[[Runner | Driver], T]) -> T:
+async def _aiosqlite(conn: Any, write: Callable[[Any], T]) -> T:
     if not conn.in_transaction:
         error = NoTransaction("no transaction is open on this aiosqlite connection")
         error.hint = "run BEGIN IMMEDIATE, write the business rows, enqueue, then commit"
         raise error
     # In one go, in the thread that has the connection: what other tasks write meanwhile would be undone with a refused
     # event.
-    written: T = await conn._execute(lambda: write(runner(conn._conn)))
+    written: T = await conn._execute(lambda: write(conn._conn))
     return written

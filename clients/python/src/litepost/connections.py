@@ -140,20 +140,25 @@ class Runner(NamedTuple):
 
 def runner(connection: Any) -> Runner | Driver:
     """How to write in the transaction that is open on ``connection``; raises NoTransaction when none is."""
+    return runner_and_sqlalchemy_connection(connection)[0]
+
+
+def runner_and_sqlalchemy_connection(connection: Any) -> tuple[Runner | Driver, Any]:
+    """As :func:`runner`. The second value is the SQLAlchemy Connection that it writes on, or None."""
     if isinstance(connection, sqlite3.Connection):
-        return _sqlite3(connection)
+        return _sqlite3(connection), None
     if hasattr(connection, "in_atomic_block") and hasattr(connection, "vendor"):
-        return _django(connection)
+        return _django(connection), None
     connection = unscoped(connection)
     if drivers.is_synchronous(connection):
         drivers.require_transaction(connection)
-        return drivers.synchronous(connection)
+        return drivers.synchronous(connection), None
     if drivers.is_pool(connection):
         raise TypeError("a pool has no transaction; pass the connection on which you write the business rows")
     if hasattr(connection, "run_sync") or drivers.is_asynchronous(connection):
         raise TypeError("this is an asynchronous connection; use `await litepost.aio.enqueue(...)`")
     if hasattr(connection, "exec_driver_sql"):
-        return _sqlalchemy(connection)
+        return _sqlalchemy(connection), connection
     if hasattr(connection, "get_bind") and hasattr(connection, "in_transaction"):
         return _session(connection)
     raise TypeError(
@@ -244,7 +249,7 @@ def _no_session_transaction() -> NoTransaction:
     return error
 
 
-def _session(session: Any) -> Runner | Driver:
+def _session(session: Any) -> tuple[Runner | Driver, Any]:
     if not session.in_transaction():
         raise _no_session_transaction()
     connection = event_connection(session)
@@ -252,7 +257,7 @@ def _session(session: Any) -> Runner | Driver:
     # Events keep their order only if the aggregate's row is locked first. A flush hook may enqueue, but not flush.
     if is_postgres(connection) and session.autoflush and not session._flushing:
         session.flush()
-    return run
+    return run, connection
 
 
 def _sqlalchemy(connection: Any) -> Runner | Driver:

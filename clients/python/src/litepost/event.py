@@ -6,10 +6,8 @@ event may look like beyond its Python types is decided by the guards in the data
 
 from __future__ import annotations
 
-import inspect
 import os
 import time
-import warnings
 from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import datetime, timedelta, timezone
@@ -17,6 +15,7 @@ from enum import Enum
 from typing import Any, ClassVar, Literal, NamedTuple, Protocol, TypeAlias, cast
 from uuid import UUID
 
+from ._caller import warn_caller
 from ._json import dumps, is_record
 from .errors import EventRefused
 from .statement import STATEMENT_TYPE, Args, check_text, encode_statement
@@ -286,7 +285,7 @@ def _time(value: Any, what: str, now_ms: int) -> int:
         return (since.days * 86_400 + since.seconds) * 1000 + since.microseconds // 1000
     if isinstance(value, int) and not isinstance(value, bool):
         if 0 < value < _YEAR_2000_MS and not _SECONDS_MIN <= value <= _SECONDS_MAX:
-            _warn_caller(
+            warn_caller(
                 f"{what} is a time before the year 2000, because a number counts from the Unix epoch; "
                 f"for an hour from now, write {what}=timedelta(hours=1)"
             )
@@ -295,13 +294,3 @@ def _time(value: Any, what: str, now_ms: int) -> int:
         f"{what} must be a datetime with a time zone, a timedelta, or int milliseconds since the Unix epoch, "
         f"not {type(value).__name__}"
     )
-
-
-def _warn_caller(message: str) -> None:
-    """Attributes the warning to the first frame outside this package."""
-    frame = inspect.currentframe()
-    level = 1
-    while frame is not None and frame.f_globals.get("__name__", "").partition(".")[0] == "litepost":
-        frame = frame.f_back
-        level += 1
-    warnings.warn(message, stacklevel=level)

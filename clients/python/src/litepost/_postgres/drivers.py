@@ -56,11 +56,11 @@ def require_transaction(conn: Any) -> None:
     """Raises if the next statement on a driver's own connection would commit by itself."""
     # From version 2.9 on, psycopg2 begins a transaction inside `with conn` in autocommit mode too, but only at the
     # first statement. So the server decides, by refusing the savepoint.
-    if not _has_begun(conn) and getattr(conn, "autocommit", True) and not _is(conn, "psycopg2", "connection"):
+    if not has_begun(conn) and getattr(conn, "autocommit", True) and not _is(conn, "psycopg2", "connection"):
         raise no_transaction()
 
 
-def _has_begun(conn: Any) -> bool:
+def has_begun(conn: Any) -> bool:
     return conn.is_in_transaction() if hasattr(conn, "is_in_transaction") else conn.info.transaction_status != _IDLE
 
 
@@ -86,7 +86,7 @@ def synchronous(conn: Any) -> Driver:
             return _control(conn, sql)()
         return statement(conn, sql, values)
 
-    return Driver(execute, _has_begun(conn))
+    return Driver(execute, has_begun(conn))
 
 
 def _psycopg(conn: Any, sql: str, values: Sequence[Any]) -> Rows:
@@ -132,7 +132,7 @@ def asynchronous(conn: Any) -> Driver:
                 await cursor.execute(*_percent(sql, values), prepare=False)
             return await cursor.fetchall() if cursor.description else None
 
-    return Driver(on_asyncpg if hasattr(conn, "is_in_transaction") else on_psycopg, _has_begun(conn))
+    return Driver(on_asyncpg if hasattr(conn, "is_in_transaction") else on_psycopg, has_begun(conn))
 
 
 def django(connection: Any) -> Driver:
@@ -165,4 +165,4 @@ def sqlalchemy(connection: Any) -> Driver:
             statement(sql, values)
         return None if callers else _control(connection, sql)()
 
-    return Driver(execute, callers and (not autocommit or _has_begun(connection.connection.driver_connection)))
+    return Driver(execute, callers and (not autocommit or has_begun(connection.connection.driver_connection)))
