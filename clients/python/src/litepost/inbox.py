@@ -17,10 +17,11 @@ import re
 import sqlite3
 import time
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple, get_args
 
 from . import _inbox_drivers as drivers
 from . import _inbox_sql as sql
+from ._caller import warn_caller
 from ._inbox_cleaner import CleanupResult, InboxCleaner, Retention, RetentionTooShort, ScopeCutoff
 from ._inbox_drivers import Dialect, InboxError, Statement, Steps
 from ._inbox_sqlalchemy import claim_driver
@@ -138,6 +139,13 @@ def _bytes(dialect: Dialect, value: bytes) -> bytes | str:
     return value.hex() if dialect == "mysql" else value
 
 
+def _result_bytes(stored: Any) -> bytes | None:
+    """SQLite also stores the text or the number that a handler has recorded."""
+    if isinstance(stored, (str, int, float)):
+        return str(stored).encode()
+    return None if stored is None else bytes(stored)
+
+
 class Inbox:
     """An inbox table.
 
@@ -169,12 +177,17 @@ class Inbox:
         # The same two for each schema that a schema_translate_map has led to.
         self._by_schema: dict[str, tuple[dict[Dialect, sql.Texts], dict[Dialect, float]]] = {}
 
-    def schema(self, dialect: Dialect) -> str:
+    def schema(self, dialect: Dialect | Literal["postgresql"]) -> str:
         """The DDL, for your own migrations. It is safe to run again."""
         return "".join(f"{statement};\n" for statement in self.schema_statements(dialect))
 
-    def schema_statements(self, dialect: Dialect) -> list[str]:
+    def schema_statements(self, dialect: Dialect | Literal["postgresql"]) -> list[str]:
         """The statements of ``schema``, for drivers and tools that execute one at a time."""
+        if dialect == "postgresql":
+            dialect = "postgres"
+        elif dialect not in get_args(Dialect):
+            warn_caller(f"unknown dialect {dialect!r}, so this is SQLite's DDL; write 'sqlite', 'postgres' or 'mysql'")
+            dialect = "sqlite"
         return sql.schema(self._table, dialect)
 
     def claim(self, conn: Any, scope: str, message_id: str, *, digest: bytes | None = None) -> bool:
@@ -291,7 +304,7 @@ class Inbox:
                     raise PayloadMismatch(
                         f"message {message_id!r} of scope {scope!r} was already claimed with a different payload"
                     )
-                return Answer(False, None if result is None else bytes(result))
+                return Answer(False, _result_bytes(result))
         raise Contended(f"the marker of message {message_id!r} disappeared {_LOOKS_MAX} times; retry the transaction")
 
     def _record(self, dialect: Dialect, scope: str, message_id: str, result: bytes) -> Steps:

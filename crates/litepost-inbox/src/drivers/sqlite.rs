@@ -3,6 +3,7 @@
 //! Called through the seam. Invariant: a claim on a connection in autocommit mode is refused; everything
 //! blocks and is complete when it returns.
 
+use rusqlite::types::ValueRef;
 use rusqlite::{
     Connection, OptionalExtension as _, Savepoint, ToSql, Transaction, TransactionBehavior, params_from_iter,
 };
@@ -68,7 +69,7 @@ impl ClaimDriver for Driver<'_> {
     ) -> Result<Option<ExistingMarker>, InboxError> {
         let mut statement = self.0.prepare_cached(&sql(inbox).seen)?;
         let seen = statement.query_row((marker.scope.as_str(), marker.id.as_str()), |row| {
-            Ok(ExistingMarker { result: row.get(0)?, digest: row.get(1)? })
+            Ok(ExistingMarker { result: result_bytes(row.get_ref(0)?), digest: row.get(1)? })
         });
         Ok(seen.optional()?)
     }
@@ -211,5 +212,15 @@ impl CleanDriver for Connection {
 
     async fn forget_scope(&mut self, inbox: &Inbox, scope: &str, limit: u32) -> Result<u64, InboxError> {
         Ok(self.execute(&sql(inbox).forget_scope, (scope, limit))? as u64)
+    }
+}
+
+/// SQLite also stores the text or the number that a consumer in another language has recorded.
+fn result_bytes(stored: ValueRef<'_>) -> Option<Vec<u8>> {
+    match stored {
+        ValueRef::Null => None,
+        ValueRef::Blob(bytes) | ValueRef::Text(bytes) => Some(bytes.to_vec()),
+        ValueRef::Integer(number) => Some(number.to_string().into_bytes()),
+        ValueRef::Real(number) => Some(format!("{number:?}").into_bytes()),
     }
 }
