@@ -5,6 +5,7 @@ const { PRODUCER_OBJECTS, minProducerQuery, requireContract } = require("./compa
 const { run } = require("./drivers.js");
 const { LitepostError } = require("./errors.js");
 const postgres = require("./postgres.js");
+const { warnOnce } = require("./values.js");
 
 /** @type {{ version: number, install: string[], upgrade: Record<string, string[]> }} */
 const schema = require("../schema.json");
@@ -100,9 +101,17 @@ function* steps() {
 
 /**
  * @param {unknown} db
+ * @param {unknown} [options] there are none, but other functions take a `schema`
  * @returns {Migrated | Promise<Migrated>}
  */
-function migrate(db) {
+function migrate(db, options = undefined) {
+  // `databases.map(migrate)` passes a number.
+  const names = typeof options === "object" ? Object.keys(options ?? {}).join(", ") : "";
+  if (names) {
+    const advice = "in PostgreSQL, the tables go into the first schema of the connection's search_path";
+    warnOnce(`migrate ${names}`, `migrate takes no options, and ignores ${names}; ${advice}`);
+  }
+
   return postgres.isPostgres(db) ? postgres.migrate(db) : run(db, steps());
 }
 

@@ -5,8 +5,18 @@ const { types } = require("node:util");
 
 const YEAR_2000_MS = 946_684_800_000;
 
-/** @type {Set<string>} The options that have had a warning in this process. */
-const warnedOptions = new Set();
+/** @type {Set<string>} The mistakes that have had a warning in this process. */
+const warnedMistakes = new Set();
+
+/**
+ * @param {string} mistake
+ * @param {string} message
+ * @returns {void}
+ */
+function warnOnce(mistake, message) {
+  if (!warnedMistakes.has(mistake)) process.emitWarning(message, "LitepostWarning");
+  warnedMistakes.add(mistake);
+}
 
 /**
  * The built-in kind of a value, such as "Object", "Map" or "Undefined".
@@ -73,13 +83,26 @@ function time(value, what) {
     throw new TypeError(`${what} must be a valid Date, or integer milliseconds since the Unix epoch`);
   }
 
-  if (typeof value === "number" && isBefore2000(value) && !warnedOptions.has(what)) {
-    warnedOptions.add(what);
+  if (typeof value === "number" && isBefore2000(value)) {
     const problem = `${what}: ${value} is a time before the year 2000, because a number counts from the Unix epoch`;
     const example = `${what}: new Date(Date.now() + 3_600_000)`;
-    process.emitWarning(`${problem}; for an hour from now, write ${example}`, "LitepostWarning");
+    warnOnce(`${what} before 2000`, `${problem}; for an hour from now, write ${example}`);
   }
   return ms;
+}
+
+/**
+ * For a job, whose other queues take a delay in milliseconds. `time` warns of smaller numbers.
+ * @param {unknown} value
+ * @param {string} what
+ * @returns {void}
+ */
+function warnOfUnixSeconds(value, what) {
+  if (typeof value !== "number" || !(value >= 1e9 && value < 1e11)) return;
+
+  const problem = `${what}: ${value} is read as seconds since the Unix epoch, not as a delay`;
+  const example = `${what}: new Date(Date.now() + 14 * 86_400_000)`;
+  warnOnce(`${what} in seconds`, `${problem}; pass a Date, such as ${example} for two weeks from now`);
 }
 
 /**
@@ -157,4 +180,4 @@ function headers(value) {
   return json(value, "headers");
 }
 
-module.exports = { checkOptions, digits, headers, integer, payload, text, time };
+module.exports = { checkOptions, digits, headers, integer, payload, text, time, warnOfUnixSeconds, warnOnce };

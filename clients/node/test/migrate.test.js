@@ -97,3 +97,15 @@ for (const driver of drivers) {
     assert.deepEqual(await migrate(app.db), { from: version, to: version });
   });
 }
+
+test("options are ignored with a warning", async (t) => {
+  const warnings = t.mock.method(process, "emitWarning", () => {}).mock;
+  const { db } = open(t, drivers[0]);
+  const ours = () => warnings.calls.filter((call) => call.arguments[1] === "LitepostWarning");
+
+  await Promise.all([db].map(migrate));
+  assert.equal(ours().length, 0);
+
+  assert.deepEqual(await migrate(db, { schema: "shop" }), { from: version, to: version });
+  assert.match(ours()[0].arguments[0], /ignores schema; .* search_path/);
+});

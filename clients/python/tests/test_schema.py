@@ -10,6 +10,7 @@ import subprocess
 import sys
 
 import pytest
+import sqlalchemy
 
 import litepost
 from conftest import ROOT
@@ -242,3 +243,15 @@ def test_the_byte_limit_raises_outbox_full(tmp_path, program):
         litepost.enqueue(connection, "t", "x")
     assert (caught.value.setting, caught.value.max_pending) == ("max_pending_bytes", 1024)
     connection.close()
+
+
+def test_create_false_gets_a_warning_where_it_has_no_effect(path, recwarn):
+    engine = sqlalchemy.create_engine(f"sqlite:///{path}")
+    for name in (path, str(path), engine.url):
+        litepost.migrate(name, create=False)
+    litepost.migrate(engine)
+    assert not [each for each in recwarn if each.category is UserWarning]
+
+    with pytest.warns(UserWarning, match="ignores create=False"):
+        litepost.migrate(engine, create=False)
+    engine.dispose()

@@ -7,10 +7,12 @@ text that the litepost program runs (``sql/schema.json``, compared byte by byte 
 
 from __future__ import annotations
 
+import os
 import sqlite3
 from typing import Any, Literal, NamedTuple
 
 from . import _migration, _sqlite
+from ._caller import warn_caller
 from ._database import Database, Source, opened
 from ._postgres import schema as postgres
 from ._postgres.source import apply, is_postgres
@@ -72,12 +74,16 @@ def migrate(database: Source, *, create: bool = True, busy_timeout: float = _sql
     commits itself.
 
     Any number of processes may do so at once, on a new file too: one does it, the others find it done. ``create`` makes
-    a file that does not exist. A lock is waited for up to ``busy_timeout`` seconds. Nothing but tables, indexes and
-    triggers named ``litepost_...`` is added; pragmas of the file stay as they are. Older relays refuse the file
+    a named file that does not exist. A lock is waited for up to ``busy_timeout`` seconds. Nothing but tables, indexes
+    and triggers named ``litepost_...`` is added; pragmas of the file stay as they are. Older relays refuse the file
     afterwards. A newer database stays as it is, and is refused only if the producer's contract has changed.
 
     PostgreSQL has its own schema versions, and ignores ``create`` and ``busy_timeout``.
     """
+    is_name = isinstance(database, (str, os.PathLike)) or hasattr(database, "render_as_string")
+    if not create and (not is_name or is_postgres(database)):
+        warn_caller("migrate ignores create=False, which applies only to the path or URL of a SQLite file")
+
     if is_postgres(database):
         return Migrated(*apply(database, postgres.migrate()))
     with opened(database, create=create, timeout_s=busy_timeout) as open_database:
