@@ -195,3 +195,26 @@ fn check_warns_of_durable_reads_in_postgresql() {
     let warnings = warnings(&project, &[&outbox, "durable_reads = false", FILE]);
     assert!(warnings[0].starts_with("app.a.durable_reads has no effect"), "{warnings:?}");
 }
+
+#[test]
+fn check_warns_of_two_sinks_that_give_an_event_to_the_same_handler() {
+    let project = migrated_project();
+    let second = HANDLER.replace("sink.s", "sink.slow");
+
+    for (keys, second_keys, is_warned) in [
+        ("", "topics = ['slow']", true),
+        ("topics = ['jobs.*']", "topics = ['mail', '*.slow']; connection.cwd = './'", true),
+        ("", "where = \"type = 'export'\"", true),
+        ("topics = ['jobs']", "topics = ['slow']", false),
+        ("topics = ['*.fast']", "topics = ['*.slow']", false),
+        ("where = \"type <> 'export'\"", "where = \"type = 'export'\"", false),
+        ("", "connection.cwd = 'other'", false),
+    ] {
+        let warnings = warnings(&project, &[DATABASE, HANDLER, keys, &second, second_keys]);
+
+        let start = "app.a.sink.slow has the same handler as app.a.sink.s,";
+        let count = warnings.iter().filter(|warning| warning.starts_with(start)).count();
+        assert_eq!(count, usize::from(is_warned), "{keys}; {second_keys}: {warnings:?}");
+    }
+    assert_eq!(warnings(&project, &[DATABASE, HANDLER, &second.replace("true", "false")]), [""; 0]);
+}

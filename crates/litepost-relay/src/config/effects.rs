@@ -5,6 +5,7 @@
 
 mod inherited;
 mod own;
+mod shared_handlers;
 
 use std::collections::HashSet;
 
@@ -35,6 +36,7 @@ pub(super) fn advice(spec: &AppSpec, app: &App) -> Vec<ConfigProblem> {
     }
 
     problems.extend(level_advice(&spec.level, &app_routes));
+    problems.extend(shared_handlers::advice(spec, app));
     problems
 }
 

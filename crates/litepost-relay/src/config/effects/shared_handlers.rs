@@ -1,0 +1,87 @@
+//! Warns of two sinks that give the same events to the same handler, which then runs each of them twice.
+
+use std::path::{Component, Path};
+
+use super::Finding;
+use crate::config::problem::ConfigProblem;
+use crate::config::reader::TomlNode;
+use crate::config::resolve::{App, Destination};
+use crate::config::spec::{AppSpec, TargetSpec};
+
+/// One warning for each sink that overlaps with an earlier one.
+pub(super) fn advice(spec: &AppSpec, app: &App) -> Vec<ConfigProblem> {
+    let sinks = spec.targets.iter().zip(&app.destinations);
+    let handlers = sinks.filter(|(_, destination)| destination.kind.name == "handler");
+    let handlers: Vec<_> = handlers.map(|(target, destination)| HandlerSink { target, destination }).collect();
+
+    let warnings = handlers.iter().enumerate().filter_map(|(index, sink)| {
+        let earlier =
+            handlers[..index].iter().find(|earlier| earlier.has_handler_of(sink) && earlier.overlaps(sink))?;
+        let predicate = format!(
+            "has the same handler as {}, and their topics overlap, so it runs twice for such an event",
+            earlier.target.path
+        );
+        let hint = "give each of them its own `topics`; a sink without that key takes every topic";
+        Some(Finding::new(predicate, hint).at(&sink.target.path, sink.target.span.clone()))
+    });
+    warnings.collect()
+}
+
+struct HandlerSink<'a> {
+    target: &'a TargetSpec,
+    destination: &'a Destination,
+}
+
+impl HandlerSink<'_> {
+    fn has_handler_of(&self, other: &Self) -> bool {
+        let is_same = |key| self.connection_value(key) == other.connection_value(key);
+        ["python", "node", "command"].into_iter().all(is_same) && self.directory() == other.directory()
+    }
+
+    /// Sinks with different conditions are taken to divide the events between them.
+    fn overlaps(&self, other: &Self) -> bool {
+        let conditions = [self.conditions(), other.conditions()];
+        let is_divided = conditions[0] != conditions[1] && conditions.iter().all(Option::is_some);
+
+        let other_topics = &other.destination.topics;
+        let shares_topic = |pattern: &String| other_topics.iter().any(|other| patterns_overlap(pattern, other));
+        !is_divided && self.destination.topics.iter().any(shares_topic)
+    }
+
+    /// Its `headers` and `where`, unless it has neither.
+    fn conditions(&self) -> Option<impl PartialEq> {
+        let headers = &self.destination.headers;
+        let expression = self.target.expressions.r#where.as_ref().map(|setting| &setting.value);
+        (!headers.is_empty() || expression.is_some()).then_some((headers, expression))
+    }
+
+    /// Its `cwd`, in one spelling.
+    fn directory(&self) -> std::path::PathBuf {
+        let cwd = self.connection_value("cwd");
+        let path = Path::new(cwd.as_ref().and_then(toml::Value::as_str).unwrap_or_default());
+        path.components().filter(|part| *part != Component::CurDir).collect()
+    }
+
+    fn connection_value(&self, key: &str) -> Option<toml::Value> {
+        self.target.connection.iter().find(|entry| entry.key == key)?.node.as_ref().map(TomlNode::to_toml)
+    }
+}
+
+/// Whether some topic matches both patterns.
+fn patterns_overlap(pattern: &str, other: &str) -> bool {
+    let matches =
+        |pattern, topic| litepost_core::TopicPattern::parse(pattern).is_ok_and(|parsed| parsed.matches(topic));
+    match (fixed_ends(pattern), fixed_ends(other)) {
+        // Each pattern's wildcard can stand for the other's middle.
+        (Some((start, end)), Some((other_start, other_end))) => {
+            (start.starts_with(other_start) || other_start.starts_with(start))
+                && (end.ends_with(other_end) || other_end.ends_with(end))
+        }
+        _ => matches(pattern, other) || matches(other, pattern),
+    }
+}
+
+/// The text before a pattern's first wildcard and after its last, if it has one.
+fn fixed_ends(pattern: &str) -> Option<(&str, &str)> {
+    Some((pattern.split_once('*')?.0, pattern.rsplit_once('*')?.1))
+}
