@@ -10,6 +10,7 @@ mod event;
 mod filter;
 mod headers;
 mod inline;
+mod job;
 mod lanes;
 mod outcome;
 pub mod pipeline;
@@ -27,6 +28,8 @@ pub use filter::{
 };
 pub use headers::{header_text, headers};
 pub use inline::InlineStr;
+#[doc(hidden)]
+pub use job::{JobOptions, split_attempt_limit};
 pub use lanes::{Lane, LaneAssignment, Ordering, OrderingGroup, OrderingGroupKind, fnv1a, line_hash};
 pub use outcome::{DeadReason, MESSAGE_CHARS_MAX, Outcome, Rejection, RetryHint, Unavailable, UnavailableKind};
 #[doc(hidden)]

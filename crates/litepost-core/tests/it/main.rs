@@ -8,6 +8,7 @@ mod bisection;
 mod congestion;
 mod distant;
 mod hint;
+mod jobs;
 mod kept;
 mod model;
 mod outage;

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use litepost_core::{Outcome, Rejection, RetryHint};
+use litepost_core::{JobOptions, Outcome, Rejection, RetryHint};
 use litepost_store::failpoint::timer_ms;
 
 use super::host::HandlerProcess;
@@ -24,12 +24,20 @@ const RESTART_INTERVAL_MS: u32 = 30_000;
 const MIN_LIFETIME: Duration = Duration::from_secs(1);
 
 /// Whether a new process might succeed, because the handler may connect to its service only when it is imported.
-pub(super) fn suggests_stale_connection(outcome: &Outcome, argument: CallArgument<'_>) -> bool {
+pub(super) fn suggests_stale_connection(
+    outcome: &Outcome,
+    argument: CallArgument<'_>,
+    job: Option<JobOptions>,
+) -> bool {
+    // A job with few attempts of its own must have one left for the new process.
+    let own_limit = job.and_then(|job| job.max_attempts);
+    let min_attempt = own_limit.map_or(MIN_ATTEMPT_FOR_RESTART, |limit| MIN_ATTEMPT_FOR_RESTART.min(limit.get() - 1));
+
     match outcome {
         Outcome::Unavailable(_) => true,
         // This excludes `Permanent` and `Retry`, which the handler raises on purpose.
         Outcome::Rejected(Rejection { retry: RetryHint::Policy, retry_after_ms: None, .. }) => {
-            argument.attempt().is_some_and(|attempt| attempt >= MIN_ATTEMPT_FOR_RESTART)
+            argument.attempt().is_some_and(|attempt| attempt >= min_attempt)
         }
         _ => false,
     }
@@ -121,4 +129,28 @@ fn note_replacement(pool: &ProcessPool, min_age: Duration) {
         destination = %pool.spec.destination,
         "replacing a handler's process after failures, in case its connections are stale; its running calls continue"
     );
+}
+
+#[cfg(test)]
+mod tests {
+    use std::num::NonZeroU32;
+
+    use litepost_core::{Event, Seq};
+
+    use super::*;
+
+    #[test]
+    fn a_job_with_few_attempts_replaces_its_process_before_the_last_one() {
+        let event = Event::new(Seq(1), "id", "jobs", "{}").into();
+        let failure = Outcome::Rejected(Rejection::new("OSError", "the connection is closed"));
+
+        let first_attempts = [0, 1, 2, 3, 4, 20].map(|max_attempts| {
+            let mut job = JobOptions::default();
+            job.max_attempts = NonZeroU32::new(max_attempts);
+            (1..10)
+                .find(|attempt| suggests_stale_connection(&failure, CallArgument::Event(&event, *attempt), Some(job)))
+        });
+
+        assert_eq!(first_attempts, [3, 1, 1, 2, 3, 3].map(Some));
+    }
 }

@@ -1,6 +1,6 @@
 //! What the lists of blocked keys and dead letters show of an event, so that it can be recognised.
 
-use litepost_core::Seq;
+use litepost_core::{Seq, split_attempt_limit};
 
 use super::WaitingEvent;
 use crate::dead::DeadSummary;
@@ -17,7 +17,7 @@ const PREVIEW_READ_BYTES: usize = 4 * (PREVIEW_CHARS + 1);
 pub struct EventPreview {
     /// The start of a text payload, or the size of a binary one.
     pub payload_start: String,
-    /// The destination's limit on attempts; `None` if it is unknown or there is none.
+    /// The job's own limit on attempts, or else the destination's; `None` if it is unknown or there is none.
     pub max_attempts: Option<i64>,
     attempts: i64,
 }
@@ -30,7 +30,7 @@ impl EventPreview {
         max_attempts: Option<u32>,
     ) -> Result<Self, StoreError> {
         let payload_start = if row.events > 0 { read_payload_preview(snapshot, row.seq)? } else { String::new() };
-        Ok(Self::new(payload_start, row.attempts, max_attempts.map(i64::from)))
+        Ok(Self::new(payload_start, row.attempts, row.own_max_attempts.or(max_attempts).map(i64::from)))
     }
 
     /// Previews a dead letter. One that has used up its attempts keeps the limit that applied to it.
@@ -40,7 +40,11 @@ impl EventPreview {
             .map(|(letter, total_bytes)| preview_payload(&letter.payload, total_bytes))
             .unwrap_or_default();
 
-        let attempt_limit = if row.reason == "max_attempts" { Some(row.attempts) } else { max_attempts.map(i64::from) };
+        let own_max_attempts = snapshot.whole_error(row.dead_id)?.and_then(|error| split_attempt_limit(&error).1);
+        let attempt_limit = match own_max_attempts {
+            None if row.reason == "max_attempts" => Some(row.attempts),
+            _ => own_max_attempts.or(max_attempts).map(i64::from),
+        };
         Ok(Self::new(payload_start, row.attempts, attempt_limit))
     }
 

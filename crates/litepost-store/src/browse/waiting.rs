@@ -100,6 +100,9 @@ pub struct WaitingEvent {
     /// Where a handler has failed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub traceback: Option<String>,
+    /// The limit on attempts, if it is a job that has its own.
+    #[serde(skip)]
+    pub(super) own_max_attempts: Option<u32>,
     /// When it began to wait.
     pub since: Millis,
     /// When it is sent next; `None` if it waits for an operator.
@@ -198,6 +201,7 @@ fn read_waiting_event(snapshot: &dyn Snapshot, group: BlockedKey) -> Result<Wait
         let (_message, traceback) = litepost_core::split_traceback(error);
         traceback
     });
+    let own_max_attempts = group.error.as_deref().and_then(|error| litepost_core::split_attempt_limit(error).1);
 
     Ok(WaitingEvent {
         destination: group.destination,
@@ -210,6 +214,7 @@ fn read_waiting_event(snapshot: &dyn Snapshot, group: BlockedKey) -> Result<Wait
             .or_else(|| group_name_if("topic"))
             .unwrap_or_default(),
         key: envelope.and_then(|event| event.key.as_deref().map(str::to_owned)).or_else(|| group_name_if("key")),
+        own_max_attempts,
         blocks: group.kind,
         events: group.events,
         state: if is_paused { "paused".into() } else { group.state },
