@@ -12,8 +12,11 @@ const LEVELS = [
   ["error", "error"],
 ];
 
-/** @type {AsyncLocalStorage<string | undefined>} the id of the event whose call is running, unless it has several */
-const currentEvent = new AsyncLocalStorage();
+/**
+ * The running call. It has no `eventId` if it has several events.
+ * @type {AsyncLocalStorage<{ eventId?: string, job: InstanceType<typeof import("./handler-job.js").JobCall> }>}
+ */
+const currentCall = new AsyncLocalStorage();
 
 /** Makes each write to `process.stdout` or `process.stderr` one record on stderr. */
 function tagOutput() {
@@ -25,7 +28,7 @@ function tagOutput() {
     let records = "";
     for (let start = 0; start < text.length; start += CHARS_MAX) {
       const message = text.slice(start, start + CHARS_MAX).toWellFormed();
-      records += `${RECORD_START}${JSON.stringify({ level, event: currentEvent.getStore(), message })}\n`;
+      records += `${RECORD_START}${JSON.stringify({ level, event: currentCall.getStore()?.eventId, message })}\n`;
     }
     const done = rest.find((argument) => typeof argument === "function");
     return write(records, done);
@@ -46,4 +49,4 @@ function tagOutput() {
   }
 }
 
-module.exports = { currentEvent, tagOutput };
+module.exports = { currentCall, tagOutput };

@@ -84,14 +84,16 @@ function write(value, refusal, parents) {
 /**
  * @param {string} job
  * @param {unknown} args
+ * @param {{ sort: boolean }} options `sort` orders the arguments by name
  * @returns {string}
  */
-function toPayload(job, args) {
+function toPayload(job, args, { sort }) {
   if (!isPlainObject(args) || hasSymbolKey(args)) {
     throw new TypeError(`${job}: the arguments must be a plain object, such as { orderId }; for a row, pass its id`);
   }
 
-  return writeObject(args, (value, name) => {
+  const sorted = () => Object.fromEntries(Object.entries(args).sort(([one], [other]) => (one < other ? -1 : 1)));
+  return writeObject(sort ? sorted() : args, (value, name) => {
     const refusal = (/** @type {string} */ problem) =>
       new TypeError(`${job}: the argument ${JSON.stringify(name)} would not arrive equal, because it has ${problem}`);
     return write(value, refusal, [args]);

@@ -55,3 +55,14 @@ jobs.enqueue(db, "remind", { at: new Date() });
 jobs.enqueue(db, "cleanUp", {}, { type: "other" });
 // @ts-expect-error A pool has no transaction.
 jobs.enqueue(pool, "cleanUp");
+
+const functions = { index(_: { row: number }) {}, mail() {} };
+defineJobs(functions, { unique: ["index"], retry: { mail: { maxAttempts: 3, delayMs: (attempt) => attempt * 1000 } } });
+// @ts-expect-error There is no such job.
+defineJobs(functions, { unique: ["indexes"] });
+// @ts-expect-error There is no such job.
+defineJobs(functions, { retry: { mails: { delayMs: 1000 } } });
+// @ts-expect-error The option is `maxAttempts`.
+defineJobs(functions, { retry: { mail: { attempts: 3 } } });
+// @ts-expect-error The delay is a number.
+defineJobs(functions, { retry: { mail: { delayMs: () => "1m" } } });

@@ -1,0 +1,170 @@
+// A job's own retries and uniqueness: at its definition, under the real relay, and under one that does not know them.
+"use strict";
+
+const assert = require("node:assert/strict");
+const { spawn } = require("node:child_process");
+const { once } = require("node:events");
+const readline = require("node:readline");
+const { test } = require("node:test");
+const { defineJobs, migrate } = require("litepost");
+const { open } = require("./support.js");
+
+const nothing = () => {};
+const SHOP = `
+const fs = require("node:fs");
+const { defineJobs } = require("litepost");
+const { Permanent, Retry } = require("litepost/handler");
+const note = (word) => fs.appendFileSync("calls", word + " ");
+
+exports.mail = () => note("mail");
+exports.jobs = defineJobs(
+  {
+    many() { throw new RangeError("total"); },
+    refused() { throw Object.assign(new Error("refused"), { code: "ECONNREFUSED", syscall: "connect" }); },
+    crashes() { process.exit(3); },
+    asks() { throw new Retry(0); },
+    givesUp() { throw new Permanent("never"); },
+    hasBrokenDelay() {},
+    index: ({ row }) => note("index" + (row ?? "")),
+    mail: exports.mail,
+  },
+  {
+    unique: ["index"],
+    retry: {
+      many: { maxAttempts: 12, delayMs: (attempt) => 1 - attempt },
+      refused: { maxAttempts: 2, delayMs: 0 },
+      crashes: { maxAttempts: 2, delayMs: 0 },
+      asks: { maxAttempts: 3, delayMs: 3_600_000 },
+      givesUp: { maxAttempts: 3, delayMs: 0 },
+      hasBrokenDelay: { delayMs: () => "soon" },
+    },
+  },
+);
+exports.copy = (event) => exports.jobs({ ...event });
+exports.fanOut = async (event) => {
+  for (const type of ["index", "mail"]) await exports.jobs({ ...event, type });
+};
+`;
+
+function shop(t, handler) {
+  const app = open(t, "better-sqlite3");
+  app.link();
+  app.db.pragma("journal_mode = WAL");
+  migrate(app.db);
+  app.write("shop.js", SHOP);
+  app.write(
+    "litepost.toml",
+    `[app.shop]\ndatabase = "shop.db"\n[app.shop.sink.jobs]\ntype = "handler"\nordering = "keyed"
+     connection.node = "./shop.js:${handler}"`,
+  );
+  return app;
+}
+
+function insert(app, types, key = null) {
+  const statement = app.db.prepare(
+    "INSERT INTO litepost_outbox (topic, type, key, payload) VALUES ('jobs', ?, ?, '{}')",
+  );
+  for (const type of types) statement.run(type, key);
+}
+
+test("wrong options are refused at the definition", () => {
+  for (const [settings, problem] of [
+    [{ retry: { other: {} } }, /unknown job other; the jobs are work/],
+    [{ unique: ["toString"] }, /unknown job toString/],
+    [{ unique: true }, /unique must be an array/],
+    [{ retry: 3 }, /retry must be an object/],
+    [{ retry: { work: { attempts: 3 } } }, /unknown option attempts/],
+    [{ retry: { work: { maxAttempts: 0 } } }, /work: maxAttempts must be a positive integer/],
+    [{ retry: { work: { delayMs: "60" } } }, /work: delayMs must be between/],
+    [{ retry: { work: { delayMs: 86_400_001 } } }, /work: delayMs must be between/],
+  ]) {
+    assert.throws(() => defineJobs({ work: nothing }, settings), problem);
+  }
+});
+
+test("a job's time gets a warning for a number that is read as seconds", (t) => {
+  const warnings = t.mock.method(process, "emitWarning", nothing).mock;
+  const jobs = defineJobs({ work: nothing });
+  for (const time of [0, Date.now(), new Date(2e9)]) jobs.insertStatement("work", {}, { deliverAfter: time });
+  assert.equal(warnings.callCount(), 0);
+
+  for (const days of [14, 30]) jobs.insertStatement("work", {}, { deliverAfter: days * 86_400_000 });
+  jobs.insertStatement("work", {}, { expiresAt: 1e11 - 1 });
+  const options = warnings.calls.map((call) => /^(\w+): \d+ is read as seconds/.exec(call.arguments[0])[1]);
+  assert.deepEqual(options, ["deliverAfter", "expiresAt"]);
+});
+
+test("own retries apply to every failure and keep its error, also behind a wrapper", async (t) => {
+  const app = shop(t, "copy");
+  insert(app, ["many", "refused", "crashes", "asks", "hasBrokenDelay"]);
+
+  // A run may end between two attempts.
+  const isBlocked = app.db.prepare("SELECT count(*) FROM litepost_blocked").pluck();
+  for (let run = 0; run === 0 || (run < 20 && isBlocked.get()); run++) {
+    await app.litepost("run", "--until-idle").catch(nothing);
+  }
+
+  assert.deepEqual(app.db.prepare("SELECT type, attempts, error_code FROM litepost_dead ORDER BY seq").raw().all(), [
+    ["many", 12, "RangeError"],
+    ["refused", 2, "connect_failed"],
+    ["crashes", 2, "exited"],
+    ["asks", 3, "retry_requested"],
+  ]);
+  assert.equal(app.db.prepare("SELECT delivered FROM litepost_cursor").pluck().get(), 1);
+});
+
+test("equal unique jobs run once, whatever the order of their arguments", async (t) => {
+  const app = shop(t, "jobs");
+  const jobs = defineJobs({ index: nothing, mail: nothing }, { unique: ["index"] });
+  await app.transaction((tx) => {
+    for (const row of [1, 2, 1, 2]) {
+      jobs.enqueue(tx, "index", { row, language: "en" });
+      jobs.enqueue(tx, "index", { language: "en", row }, { key: "" });
+    }
+    for (const name of ["index", "mail", "index"]) jobs.enqueue(tx, name, { row: 3 }, { key: 7 });
+  });
+
+  await app.litepost("run", "--until-idle");
+  assert.equal(app.db.prepare("SELECT delivered FROM litepost_cursor").pluck().get(), 11);
+  assert.equal(app.read("calls"), "index1 index2 index3 mail index3 ");
+});
+
+test("options do not apply to a handler that runs other jobs", async (t) => {
+  const app = shop(t, "fanOut");
+  insert(app, ["order", "order"], "7");
+
+  await app.litepost("run", "--until-idle");
+  assert.equal(app.read("calls"), "index mail index mail ");
+});
+
+test("one job as the handler gets a warning", async (t) => {
+  assert.match(await shop(t, "mail").litepost("check", "--connect"), /the handler is one job/);
+  assert.doesNotMatch(await shop(t, "copy").litepost("check", "--connect"), /the handler is one job/);
+});
+
+test("for an earlier relay, the host applies the retries and warns once", async (t) => {
+  const host = spawn(process.execPath, ["-e", "require('litepost/handler').serve()"], { cwd: shop(t, "jobs").dir });
+  t.after(() => host.kill("SIGKILL"));
+  const output = host.stderr.setEncoding("utf8").toArray();
+  const lines = readline.createInterface(host.stdout)[Symbol.asyncIterator]();
+  const ask = async (message) => {
+    host.stdin.write(`${JSON.stringify(message)}\n`);
+    return JSON.parse((await lines.next()).value);
+  };
+
+  await ask({ hello: { options: { handler: "./shop.js:jobs", revision: 2, detect_outages: true } } });
+  for (const [type, attempt, expected] of [
+    ["refused", 1, ["retry_requested", false, 0]],
+    ["refused", 2, ["Error", true, undefined]],
+    ["asks", 1, ["retry_requested", false, 0]],
+    ["asks", 3, ["retry_requested", true, 0]],
+    ["givesUp", 1, ["Permanent", true, undefined]],
+  ]) {
+    const [outcome] = (await ask({ batch: 1, attempt, events: [{ id: "a", type, payload: {} }] })).outcomes;
+    assert.deepEqual([outcome.code, outcome.permanent, outcome.retry_after_ms], expected);
+  }
+
+  host.stdin.end();
+  await once(host, "exit");
+  assert.equal((await output).join("").split("upgrade it").length, 2);
+});
