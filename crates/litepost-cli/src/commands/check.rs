@@ -118,6 +118,7 @@ pub(crate) fn run(command: &CheckCommand) -> Result<(), CommandError> {
         problems.push(ConfigProblem::warning(format!("app.{}", file.app), message).hint(outdated::FIX));
     }
     problems.extend(older::count_older_events(&config, command.connect).iter().map(older::OlderEventTotals::warning));
+    problems.extend(config.files().iter().filter_map(instance_folder_warning));
     if command.json {
         output::json(&CheckReport {
             config: config.source.name(),
@@ -296,6 +297,21 @@ fn unreadable(path: &Path, key: &str, error: &litepost::StoreError) -> ConfigPro
     let (name, message) = (path.display().to_string(), error.to_string());
     let message = if message.contains(&name) { message } else { format!("{name}: {message}") };
     ConfigProblem::error(key, message).hint(error.hint())
+}
+
+/// Flask reads `sqlite:///shop.db` as `instance/shop.db`, so with the same URL a relay watches another file.
+fn instance_folder_warning(file: &OutboxFile) -> Option<ConfigProblem> {
+    let location = file.location();
+    let path = location.file()?;
+    let flask_path = path.with_file_name("instance").join(path.file_name()?);
+    let is_another_file = flask_path.canonicalize().ok()? != path.canonicalize().unwrap_or_default();
+    let has_outbox = || matches!(read_schema(&flask_path), Ok((SchemaState::Current(_) | SchemaState::Older(_), ..)));
+
+    (is_another_file && has_outbox()).then(|| {
+        let message = format!("{} has an outbox, but `database` names {}", flask_path.display(), path.display());
+        ConfigProblem::warning(format!("app.{}", file.app), message)
+            .hint("Flask keeps a relative SQLite file in its instance folder; if the application does, name that file")
+    })
 }
 
 fn inspect_outbox(

@@ -218,3 +218,15 @@ fn check_warns_of_two_sinks_that_give_an_event_to_the_same_handler() {
     }
     assert_eq!(warnings(&project, &[DATABASE, HANDLER, &second.replace("true", "false")]), [""; 0]);
 }
+
+#[test]
+fn check_warns_if_flask_has_put_the_outbox_into_its_instance_folder() {
+    let project = migrated_project();
+    project.write("instance/a.db", "");
+    assert_eq!(warnings(&project, &["database = 'sqlite:///a.db'", FILE]), [""; 0]);
+
+    project.good(&["migrate", "--database", "instance/a.db"]);
+    let found = warnings(&project, &["database = 'sqlite:///a.db'", FILE]);
+    assert!(matches!(&found[..], [warning] if warning.contains("instance/a.db has an outbox")), "{found:?}");
+    assert_eq!(warnings(&project, &["database = 'instance/a.db'", FILE]), [""; 0]);
+}
