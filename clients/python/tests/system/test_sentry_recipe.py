@@ -31,6 +31,8 @@ async def work(user: str | None, ending: str):
     if user:
         sentry_sdk.set_user({"id": user})
     await asyncio.sleep(0)
+    if ending == "is cancelled":
+        raise asyncio.CancelledError
     if ending != "succeeds":
         raise Retry(3600) if ending == "retries" else KeyError(user)
 
@@ -44,7 +46,7 @@ def test_an_error_has_the_user_of_its_own_job(site):
     (site.folder / "reporting.py").write_text(RECIPE)
     (site.folder / "jobs.py").write_text(JOBS)
     site.configure("ordering = 'keyed'", "retry = { first = '1d', cap = '1d' }", function="jobs")
-    calls = {"a": ("ada", "succeeds"), "b": (None, "fails"), "c": ("bob", "fails"), "d": (None, "retries")}
+    calls = {"a": ("ada", "succeeds"), "b": (None, "fails"), "c": ("bob", "is cancelled"), "d": (None, "retries")}
     for name in ("work", "work_sync"):
         for id, (user, ending) in calls.items():
             sql = "INSERT INTO litepost_outbox (topic, id, type, payload) VALUES ('jobs', ?, ?, ?)"
