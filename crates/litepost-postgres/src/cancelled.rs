@@ -76,6 +76,15 @@ impl CancelledRead for PostgresSnapshot<'_> {
         Ok(self.tx.query_value(DOING, &sql, &[&seq.0])?.map(Millis))
     }
 
+    fn cancelled_between(&self, first: Seq, last: Seq) -> Result<Vec<Seq>, StoreError> {
+        if !supports_cancellation(&self.tx)? {
+            return Ok(Vec::new());
+        }
+
+        let sql = format!("SELECT seq FROM {CANCELLED} WHERE seq BETWEEN $1 AND $2");
+        self.tx.query(DOING, &sql, &[&first.0, &last.0])?.iter().map(|row| row.seq(0)).collect()
+    }
+
     fn count_cancelled(&self) -> Result<i64, StoreError> {
         if !supports_cancellation(&self.tx)? {
             return Ok(0);

@@ -7,6 +7,7 @@ mod dead;
 mod events;
 mod inspect;
 mod state;
+mod types;
 
 use litepost_store::StoredState as _;
 use litepost_store::meta;

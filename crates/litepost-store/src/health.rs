@@ -3,6 +3,7 @@
 //! Invariant: a destination's [`DestinationCondition`] is the worst that its [`HealthProblem`]s imply. Scheduled events cause no problem.
 
 mod assess;
+mod blocked;
 mod finding;
 mod full;
 
@@ -10,6 +11,7 @@ use serde::Serialize;
 
 pub use self::assess::ProcessLivenessCache;
 pub(crate) use self::assess::{HealthAssessor, HealthEvidence, find_problems};
+pub use self::blocked::BlockedCounts;
 pub use self::finding::HealthFinding;
 pub use self::full::ReachedLimit;
 use crate::operations::PauseRecord;

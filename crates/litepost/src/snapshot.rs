@@ -9,6 +9,7 @@ mod inspect;
 mod payload;
 mod state;
 mod triggers;
+mod types;
 
 use std::path::Path;
 

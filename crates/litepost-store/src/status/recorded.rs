@@ -93,6 +93,12 @@ impl RecordedStatus {
         Ok(())
     }
 
+    /// The destinations that have a blocked group which is not scheduled.
+    pub fn blocked_destinations(&self) -> impl Iterator<Item = &str> {
+        let statuses = self.destinations.iter().map(|destination| &destination.base_status);
+        statuses.filter(|status| status.blocked_keys > 0).map(|status| status.destination.as_str())
+    }
+
     /// When it was read.
     pub fn read_at(&self) -> Millis {
         self.read_at

@@ -20,6 +20,15 @@ impl<Tx> CancelledRead for SqliteSnapshot<'_, Tx> {
     }
 
     /// Counts the cancelled events, pruned ones included; 0 if the file's format has no cancellations.
+    fn cancelled_between(&self, first: Seq, last: Seq) -> Result<Vec<Seq>, StoreError> {
+        if !is_available(self.connection)? {
+            return Ok(Vec::new());
+        }
+
+        let sql = "SELECT seq FROM main.litepost_relay_cancelled WHERE seq BETWEEN ?1 AND ?2";
+        self.connection.rows(DOING, sql, [first.0, last.0], |row| row.get(0).map(Seq))
+    }
+
     fn count_cancelled(&self) -> Result<i64, StoreError> {
         if !is_available(self.connection)? {
             return Ok(0);
