@@ -1,5 +1,5 @@
 # promtool test rules contrib/prometheus/litepost.rules.test.yml: each alert fires for what it is about, after its time,
-# and for nothing before.
+# and neither before nor after the remedy.
 rule_files:
   - litepost.rules.yml
 evaluation_interval: 1m
@@ -7,29 +7,29 @@ tests:
   - interval: 1m
     input_series:
       - series: litepost_outbox_readable{database="shop.db"}
-        values: "1x5 0x20"
+        values: "1x5 0x20 1x20"
       - series: litepost_destination_state{destination="shop.audit",state="stalled"}
-        values: "0x5 1x20"
+        values: "0x5 1x20 0x20"
       - series: litepost_destination_state{destination="shop.audit",state="open"}
-        values: "0x5 1x20"
+        values: "0x5 1x20 0x20"
       - series: litepost_oldest_pending_age_seconds{destination="shop.audit"}
-        values: "0x5 301x20"
+        values: "0x5 301x20 1x20"
       - series: litepost_dead_letters{destination="shop.audit",reason="max_attempts"}
-        values: "0x5 2x20"
+        values: "0x5 2x20 0x20"
       - series: litepost_lease_held{destination="shop.audit",lane="0"}
-        values: "1x5 0x20"
+        values: "1x5 0x20 1x20"
       - series: litepost_pending_events{destination="shop.audit"}
-        values: "7x30"
+        values: "7x47"
       - series: litepost_lease_token{destination="shop.audit",lane="0"}
-        values: "1x5 2+1x20"
+        values: "1x5 2+1x20 22x20"
       - series: litepost_wal_bytes{database="shop.db"}
-        values: "4096x5 536870912x20"
+        values: "4096x5 536870912x20 4096x20"
       - series: litepost_pinned_readers{database="shop.db"}
-        values: "0x5 1x20"
+        values: "0x5 1x20 0x20"
       - series: litepost_blocked_age_seconds{destination="shop.audit"}
-        values: "0x5 7200x20"
+        values: "0x5 7200x20 0x20"
       - series: litepost_disk_free_bytes{database="shop.db"}
-        values: "2147483648x5 536870912x20"
+        values: "2147483648x5 536870912x20 2147483648x20"
     alert_rule_test:
       # While all is well, and before an alert's time has passed.
       - { eval_time: 5m, alertname: LitepostOutboxUnreadable }
@@ -43,6 +43,19 @@ tests:
       - { eval_time: 14m, alertname: LitepostReaderPinsWal }
       - { eval_time: 10m, alertname: LitepostKeyBlockedLong }
       - { eval_time: 10m, alertname: LitepostDiskNearlyFull }
+      # The remedies take effect in minute 27. Takeovers count for 15 minutes.
+      - { eval_time: 27m, alertname: LitepostOutboxUnreadable }
+      - { eval_time: 27m, alertname: LitepostStalled }
+      - { eval_time: 27m, alertname: LitepostOldestEventTooOld }
+      - { eval_time: 27m, alertname: LitepostDestinationUnavailable }
+      - { eval_time: 27m, alertname: LitepostDeadLetters }
+      - { eval_time: 27m, alertname: LitepostNobodyDelivers }
+      - { eval_time: 27m, alertname: LitepostWalLarge }
+      - { eval_time: 27m, alertname: LitepostReaderPinsWal }
+      - { eval_time: 27m, alertname: LitepostKeyBlockedLong }
+      - { eval_time: 27m, alertname: LitepostDiskNearlyFull }
+      - { eval_time: 37m, alertname: LitepostLeasesChangeHands }
+      # In each alert's situation.
       - eval_time: 8m
         alertname: LitepostOutboxUnreadable
         exp_alerts:
@@ -121,11 +134,13 @@ tests:
   - interval: 1m
     input_series:
       - series: litepost_recurring_next_timestamp_seconds{recurring="shop.late"}
-        values: "0+60x20"
+        values: "0+60x16 3600x3"
       - series: litepost_recurring_next_timestamp_seconds{recurring="shop.punctual"}
         values: "60+60x20"
     alert_rule_test:
       - eval_time: 14m
+        alertname: LitepostScheduleLate
+      - eval_time: 17m
         alertname: LitepostScheduleLate
       - eval_time: 16m
         alertname: LitepostScheduleLate

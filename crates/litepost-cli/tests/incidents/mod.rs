@@ -218,7 +218,7 @@ impl Site<'_> {
     }
 
     /// Evaluates the shipped rules after 15 minutes of these values. The rule for free space depends on the machine.
-    fn assert_alerts(&self, metrics: &str, alerts: &[&str]) {
+    pub(crate) fn assert_alerts(&self, metrics: &str, alerts: &[&str]) {
         let samples = metrics.lines().filter(|line| line.starts_with("litepost_") && !line.contains("disk_free"));
         let series = |(series, value)| json!({ "series": series, "values": format!("{value}x20") });
         let firing = |name| json!({ "labels": format!("{{alertname=\"{name}\"}}"), "value": 1 });
