@@ -143,7 +143,7 @@ impl From<OperationError> for CommandError {
             }
             OperationError::NoKeyOrTopic => "give --key or --topic; `litepost dead list` shows them",
             OperationError::NoEvents | OperationError::ConflictingSelection => {
-                "give their seq, or --topic, --key, --all or --hole"
+                "give their seq, or --topic, --key, --type, --all or --hole"
             }
             OperationError::UnknownDeadLetter(_) => "run `litepost dead list` to see the IDs",
             OperationError::Unchanged => "run `litepost dead replay ID` to send it unchanged",

@@ -45,16 +45,13 @@ pub(crate) async fn perform(
         let mut operator = operator.patience(wait).force(request.force).dry_run(request.dry_run);
         let operation = (route.parse)(&request)?;
         let selection = request.filter()?;
-        let warnings = match operation {
-            Operation::ReplayInOrder { .. } => Some(CommandSelector::Dead(&selection).check(&[&*store])?),
-            _ => operation.with_selector(|selector| selector.check(&[&*store])).transpose()?,
-        };
+        let warnings = check_names(&*store, &operation, &selection)?;
 
         let mut response = json!({ "dry_run": request.dry_run });
         if let Some(outcome) = empty_outcome(&operation).filter(|_| request.selects_nothing) {
             operation.validate()?;
             merge(&mut response, render(outcome, request.file));
-            return Ok(with_warnings(response, warnings.unwrap_or_default()));
+            return Ok(with_warnings(response, warnings));
         }
 
         let left_open = operator
@@ -67,12 +64,25 @@ pub(crate) async fn perform(
         if remaining > 0 {
             response["remaining"] = remaining.into();
         }
-        Ok(with_warnings(response, warnings.unwrap_or_default()))
+        Ok(with_warnings(response, warnings))
     };
     match tokio::task::spawn_blocking(work).await {
         Ok(done) => done,
         Err(error) => Err(ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string(), "report this as a bug")),
     }
+}
+
+/// Returns a warning for each name that the request selects by and that the outbox does not know.
+fn check_names(store: &dyn Store, operation: &Operation, selection: &DeadFilter) -> Result<Vec<String>, StoreError> {
+    if matches!(operation, Operation::ReplayInOrder { .. }) {
+        return CommandSelector::Dead(selection).check(&[store]);
+    }
+
+    let mut warnings = operation.with_selector(|selector| selector.check(&[store])).transpose()?.unwrap_or_default();
+    if let (Operation::Skip { .. }, Some(kind)) = (operation, &selection.kind) {
+        warnings.extend(CommandSelector::Type(kind).check(&[store])?);
+    }
+    Ok(warnings)
 }
 
 /// The outcome of an operation that takes a list of dead letters or events, if that list is empty.

@@ -103,7 +103,9 @@ impl From<OperationError> for ApiError {
         let (status, hint) = match error {
             OperationError::Store(error) => return error.into(),
             OperationError::NoDeadLetters => (StatusCode::BAD_REQUEST, "give ids, a filter, or \"all\": true"),
-            OperationError::NoEvents => (StatusCode::BAD_REQUEST, "give seqs, a topic, a key, or \"all\": true"),
+            OperationError::NoEvents => {
+                (StatusCode::BAD_REQUEST, "give seqs, a topic, a key, a type, or \"all\": true")
+            }
             OperationError::NoKeyOrTopic | OperationError::ConflictingSelection | OperationError::InvalidHeaders => {
                 (StatusCode::BAD_REQUEST, "")
             }
