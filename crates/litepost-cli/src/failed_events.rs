@@ -4,16 +4,12 @@ use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use comfy_table::{ContentArrangement, Table};
+use comfy_table::Table;
 use litepost_relay::stores::OutboxLocation;
 use litepost_store::browse::EventPreview;
-use litepost_store::text::clip;
 
 use crate::output::{self, harmless};
 use crate::places::OutboxSelection;
-
-/// Characters of a topic, key or type in a row. One long key would widen every row.
-const CELL_CHARS_MAX: usize = 100;
 
 /// `max_attempts` by outbox and destination. It is empty without a configuration.
 pub(crate) struct AttemptLimits {
@@ -46,17 +42,16 @@ pub(crate) struct DetailTable {
 
 impl DetailTable {
     pub(crate) fn new<const N: usize>(headings: [&str; N]) -> Self {
-        let mut table = output::table(headings);
-        table.set_content_arrangement(ContentArrangement::Disabled);
-        Self { table, details: Vec::new() }
+        Self { table: output::unwrapped_table(headings), details: Vec::new() }
     }
 
     /// Adds a row for an event, and the lines with its payload and last attempt. An empty cell is shown as `-`.
     pub(crate) fn add_event(&mut self, event_name: &str, cells: &[&str], preview: &EventPreview, error: Option<&str>) {
-        let format_cell =
-            |text: &&str| if text.is_empty() { "-".into() } else { harmless(&clip(text, CELL_CHARS_MAX)) };
-        self.table
-            .add_row(std::iter::once(harmless(event_name)).chain(cells.iter().map(format_cell)).collect::<Vec<_>>());
+        self.table.add_row(
+            std::iter::once(harmless(event_name))
+                .chain(cells.iter().map(|text| output::cell(text)))
+                .collect::<Vec<_>>(),
+        );
 
         let error = error.map(|error| format!(": {}", harmless(error))).unwrap_or_default();
         self.details.push(format!("  payload: {}\n  {}{error}", harmless(&preview.payload_start), preview.attempt()));

@@ -151,6 +151,19 @@ pub(crate) fn table<'a>(head: impl IntoIterator<Item = &'a str>) -> Table {
     table
 }
 
+/// A table that keeps each row on one line, so that scripts can read it by columns.
+pub(crate) fn unwrapped_table<'a>(head: impl IntoIterator<Item = &'a str>) -> Table {
+    let mut table = table(head);
+    table.set_content_arrangement(ContentArrangement::Disabled);
+    table
+}
+
+/// A topic, key or type as a cell of such a table: `-` if it is empty, and shortened, because one long value widens every row.
+pub(crate) fn cell(text: &str) -> String {
+    const CHARS_MAX: usize = 100;
+    if text.is_empty() { "-".into() } else { harmless(&litepost_store::text::clip(text, CHARS_MAX)) }
+}
+
 /// A table's text without spaces at line ends.
 pub(crate) fn trimmed(table: &Table) -> String {
     table.to_string().lines().map(str::trim_end).collect::<Vec<_>>().join("\n")

@@ -4,6 +4,7 @@
 
 mod act;
 mod edit;
+mod preview;
 mod select;
 
 use base64::Engine as _;

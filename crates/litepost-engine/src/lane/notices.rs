@@ -201,6 +201,7 @@ impl OutageReporter {
             event_id = &*event.id,
             seq = event.seq.0,
             topic = &*event.topic,
+            "type" = Some(&*event.kind).filter(|kind| !kind.is_empty()),
             error,
             "a delivery timed out; retrying"
         );
