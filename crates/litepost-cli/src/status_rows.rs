@@ -12,7 +12,7 @@ use litepost_relay::replica::{self, ReplicaProgress, ReplicaSummary};
 use litepost_relay::stores::OutboxLocation;
 use litepost_store::breaker::BreakerState;
 use litepost_store::browse::{self, WaitReason, WaitingEvent, WaitingListPosition};
-use litepost_store::health::{DEFAULT_FRESHNESS_MS, HealthFinding, HealthProblem};
+use litepost_store::health::{BlockedCounts, DEFAULT_FRESHNESS_MS, HealthFinding, HealthProblem};
 use litepost_store::operations::{HeldGroup, PauseRecord, oldest_hold, postponement};
 use litepost_store::status::{self, DestinationCondition, DestinationStatus, FileStatus};
 use litepost_store::{Snapshot, StoreError};
@@ -206,6 +206,7 @@ pub(crate) struct FileState {
     pub(crate) condition: DestinationCondition,
     pub(crate) oldest_age_ms: Option<i64>,
     pub(crate) problems: Vec<HealthProblem>,
+    pub(crate) blocked_counts: BlockedCounts,
     /// The oldest hold, after [`find_holds`].
     pub(crate) hold: Option<HeldGroup>,
 }
@@ -312,7 +313,7 @@ impl StatusCollector {
         }
         let status = status_of(file)?;
         for found in &status.destinations {
-            add(&mut self.rows, &file.location, &status, found, None, DEFAULT_FRESHNESS_MS);
+            add(&mut self.rows, file, &status, found, None, DEFAULT_FRESHNESS_MS)?;
         }
         if status.destinations.is_empty() && status.growth.log_rows > 0 {
             let reached =
@@ -396,13 +397,12 @@ fn configured(
             let change = file.read(|snapshot| unapplied_change(snapshot, &found, &policy.split()));
             found.problems.extend(change.map_err(|error| file.failure(error))?);
         }
-        let row =
-            add(rows, &outbox.location(), &status, &found, Some(true), policy.freshness_ms.unwrap_or(freshness_ms));
+        let row = add(rows, file, &status, &found, Some(true), policy.freshness_ms.unwrap_or(freshness_ms))?;
         row.too_many_dead |= policy.max_dead.is_some_and(|most| found.dead > most);
     }
     for found in &status.destinations {
         if outbox.routes.iter().all(|(destination, _)| *destination.name != *found.destination) {
-            add(rows, &outbox.location(), &status, found, Some(false), freshness_ms);
+            add(rows, file, &status, found, Some(false), freshness_ms)?;
         }
     }
     Ok(())
@@ -442,12 +442,21 @@ fn row<'a>(rows: &'a mut Vec<StatusRow>, app: &str, name: &str, configured: Opti
 
 fn add<'a>(
     rows: &'a mut Vec<StatusRow>,
-    location: &OutboxLocation,
+    store: &ReadOnlyStore,
     file: &FileStatus,
     found: &DestinationStatus,
     configured: Option<bool>,
     freshness_ms: i64,
-) -> &'a mut StatusRow {
+) -> Result<&'a mut StatusRow, CommandError> {
+    let location = &store.location;
+    let blocked_counts = if found.blocked_keys > 0 {
+        store
+            .read(|snapshot| snapshot.blocked_counts(Some(&found.destination)))
+            .map_err(|error| store.failure(error))?
+    } else {
+        BlockedCounts::default()
+    };
+
     let (app, name) = found.destination.split_once('.').unwrap_or(("", &found.destination));
     let row = row(rows, app, name, configured);
     if configured == Some(false) {
@@ -486,9 +495,15 @@ fn add<'a>(
         lanes: found.lanes.clone(),
         problems: Vec::new(),
         notices: Vec::new(),
-        status: FileState { condition: found.condition, oldest_age_ms: found.oldest_age_ms, problems, hold: None },
+        status: FileState {
+            condition: found.condition,
+            oldest_age_ms: found.oldest_age_ms,
+            problems,
+            blocked_counts,
+            hold: None,
+        },
     });
-    row
+    Ok(row)
 }
 
 /// Finds the oldest hold in each file that is listed. This can scan the log, so [`read_all`] leaves it out.

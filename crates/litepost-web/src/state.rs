@@ -3,6 +3,7 @@
 //! Invariant: a look runs on a thread that may block, on a read-only connection of its own, and holds no snapshot
 //! longer than its answer takes.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -13,7 +14,7 @@ use litepost_relay::stores;
 use litepost_store::aside::AsideSummary;
 use litepost_store::clock::wall;
 use litepost_store::dead::DeadCount;
-use litepost_store::health::{HealthFinding, Severity};
+use litepost_store::health::{BlockedCounts, HealthFinding, Severity};
 use litepost_store::hints;
 use litepost_store::lanes::DestinationFilter;
 use litepost_store::status::{DestinationStatus, FileStatus, ProcessLivenessCache};
@@ -124,6 +125,8 @@ pub(crate) struct OutboxStatus {
     /// Only from [`statuses_with_dead_letters`].
     #[serde(skip)]
     pub(crate) dead: Vec<DeadCount>,
+    #[serde(skip)]
+    pub(crate) blocked_counts: BTreeMap<String, BlockedCounts>,
 }
 
 impl OutboxStatus {
@@ -140,6 +143,7 @@ impl OutboxStatus {
         self.unregistered = reading.recorded.unregistered(now, holders);
         self.set_aside = Some(reading.set_aside.clone()).filter(|found| !found.is_empty());
         self.dead = reading.dead.clone().unwrap_or_default();
+        self.blocked_counts.clone_from(&reading.blocked_counts);
         self.cutover_unfinished = reading.replicas.iter().any(|summary| summary.is_cutover_unfinished);
         for summary in reading.replicas.iter().filter(|summary| is_ours(&summary.progress.destination)) {
             let mut progress = summary.progress.clone();
@@ -161,6 +165,10 @@ impl OutboxStatus {
         self.status.iter().flat_map(|status| &status.destinations).chain(&self.unregistered)
     }
 
+    pub(crate) fn blocked_counts(&self, destination: &str) -> BlockedCounts {
+        self.blocked_counts.get(destination).copied().unwrap_or_default()
+    }
+
     /// The name of a destination in messages, with this file if that is one of many.
     pub(crate) fn label(&self, destination: &str) -> String {
         let is_source =
@@ -176,7 +184,9 @@ impl OutboxStatus {
     pub(crate) fn findings(&self, found: &DestinationStatus, freshness_ms: i64) -> Vec<HealthFinding> {
         let own = self.freshness_ms.iter().find(|(name, _)| **name == found.destination);
         let problems = found.assess(own.map_or(freshness_ms, |(_, own)| *own));
-        let findings = problems.iter().map(|problem| HealthFinding::of(problem, &found.destination));
+        let blocked_counts = self.blocked_counts(&found.destination);
+        let findings =
+            problems.iter().map(|problem| HealthFinding::of_counted(problem, &found.destination, &blocked_counts));
         findings
             .filter(|finding| finding.severity > Severity::Notice)
             .map(|finding| self.restrict_commands(finding))
@@ -232,7 +242,7 @@ pub(crate) async fn look(shown: &ConfigView) -> Vec<OutboxStatus> {
     statuses_where(shown, |source| !source.is_asleep(), false).await
 }
 
-/// As [`look`], and counts the dead letters by reason.
+/// As [`look`], and counts the open dead letters by reason.
 pub(crate) async fn statuses_with_dead_letters(shown: &ConfigView) -> Vec<OutboxStatus> {
     statuses_where(shown, |source| !source.is_asleep(), true).await
 }

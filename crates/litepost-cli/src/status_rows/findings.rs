@@ -6,7 +6,7 @@ use litepost_core::Millis;
 use litepost_relay::replica::ReplicaSummary;
 use litepost_store::breaker::BreakerState;
 use litepost_store::browse::WaitingEvent;
-use litepost_store::health::{HealthFinding, HealthProblem, Severity};
+use litepost_store::health::{BlockedCounts, HealthFinding, HealthProblem, Severity};
 use litepost_store::operations::{HeldGroup, PauseRecord};
 
 use super::{OutboxRow, StatusRow, affected_files};
@@ -170,7 +170,7 @@ fn describe_per_file(
 ) -> Vec<HealthFinding> {
     let mut findings = Vec::new();
     for (file, problem) in file_problems.iter().take(MAX_DESCRIBED_FILES) {
-        let mut finding = HealthFinding::of(problem, destination);
+        let mut finding = HealthFinding::of_counted(problem, destination, &file.status.blocked_counts);
         finding.summary.insert_str(0, &output::outbox_prefix(&file.database, row.outboxes.len() > 1));
         match (problem, &file.status.hold) {
             (HealthProblem::Copied, _) => finding.summary = HealthFinding::copy_summary(&file.database),
@@ -204,7 +204,12 @@ fn describe_per_file(
 
 /// One finding for a problem, whichever files have it. `None` if it needs no report.
 fn describe_for_all_files(row: &StatusRow, destination: &str, problem: &HealthProblem) -> Option<HealthFinding> {
-    let mut finding = HealthFinding::of(problem, destination);
+    let mut blocked_counts = BlockedCounts::default();
+    for file in &row.outboxes {
+        blocked_counts.merge(&file.status.blocked_counts);
+    }
+
+    let mut finding = HealthFinding::of_counted(problem, destination, &blocked_counts);
     let is_unconfigured_replica = row.replica.is_some() && row.configured != Some(true);
     // A file, and the rejected event without a key that blocks a whole topic there.
     let topic_blocker = &row.blocked_topic;

@@ -58,7 +58,7 @@ fn the_skip_of_a_stuck_row_leaves_it_pending_at_another_destination() {
     project.bad(1, &["run", "--until-idle"]);
 
     let status = project.good(&["status"]);
-    assert!(status.contains("has 1 blocked key; in 1.db, topic t is blocked"), "{status}");
+    assert!(status.contains("has 1 failing event; in 1.db, topic t is blocked"), "{status}");
     paste(&project, suggested(&status, "skip"));
 
     project.good(&["resume", "shop.log"]);

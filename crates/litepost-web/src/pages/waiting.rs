@@ -12,6 +12,7 @@ use litepost_core::Seq;
 use litepost_core::pipeline::OperatorDecisions;
 use litepost_store::Snapshot;
 use litepost_store::browse::{EventPreview, ListPage, WaitReason, WaitingEvent, WaitingListPosition};
+use litepost_store::health::BlockedCounts;
 use maud::{Markup, html};
 
 use super::parts::{
@@ -19,11 +20,11 @@ use super::parts::{
     text_or_dash,
 };
 use super::{ErrorPage, destinations, files, operation_form, page, when};
-use crate::lists::WaitingQuery;
+use crate::lists::{WaitingQuery, non_empty};
 use crate::state::AdminState;
 
 const BLOCKED_TABLE: HtmlTable<6> = HtmlTable(
-    "Blocked keys",
+    "Blocked events",
     [
         ("Key", "text"),
         ("Destination", ""),
@@ -57,6 +58,8 @@ async fn blocked_page(
 ) -> Result<Markup, ErrorPage> {
     let list_page = query.read(&admin, WaitReason::Blocked).await?;
     let table = blocked_table(&admin, &query, &list_page.rows).await?;
+    let destination = non_empty(&query.destination);
+    let counts = admin.read(query.file, move |snapshot| snapshot.blocked_counts(destination.as_deref())).await?;
 
     let file_index = query.file.to_string();
     let mut retriable_destinations: Vec<&str> = list_page
@@ -71,13 +74,13 @@ async fn blocked_page(
     let was_retry_requested = query.done;
     let body = html! {
         @if was_retry_requested {
-            p role="status" class="notice good" { "Retry requested. A key leaves this list once it is delivered." }
+            p role="status" class="notice good" { "Retry requested. An event leaves this list once it is delivered." }
         }
         p class="lead" { "A rejected event blocks the later events of its key. Fix the cause, then retry." }
         (filter_form(&admin, &query))
         div id="list" data-live {
             div class="toolbar" {
-                h2 { (format_count(list_page.total, "blocked key")) }
+                h2 { (describe_blocked(&counts)) }
                 @for name in retriable_destinations {
                     // `back` is the destination filter of the list to return to.
                     @let hidden_fields = [
@@ -92,7 +95,13 @@ async fn blocked_page(
             (render_pager("/blocked", &query, &list_page))
         }
     };
-    Ok(page("/blocked", "Blocked keys", &body))
+    Ok(page("/blocked", "Blocked", &body))
+}
+
+/// Such as "2 blocked keys and 17 failing events".
+pub(super) fn describe_blocked(counts: &BlockedCounts) -> String {
+    let phrases: Vec<_> = counts.with_nouns().into_iter().map(|(count, noun)| format_count(count, noun)).collect();
+    if phrases.is_empty() { format_count(0, "blocked key") } else { phrases.join(" and ") }
 }
 
 /// A button for each destination with several held keys among `events`, which replays all of its held keys in order.
