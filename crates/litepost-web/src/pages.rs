@@ -18,6 +18,7 @@ mod recurring;
 mod replicas;
 mod running;
 mod sources;
+mod types;
 mod unrouted;
 mod waiting;
 

@@ -3,14 +3,17 @@
 //! Invariant: the list is empty only if `/ready` succeeds and nothing is blocked, dead-lettered, paused or unrouted.
 
 use litepost_relay::replica::ReplicaSummary;
+use litepost_store::browse::{TypeTable, list_types};
 use litepost_store::health::{HealthFinding, HealthProblem, Severity};
 use litepost_store::status::DestinationStatus;
+use litepost_store::{Snapshot, StoreError};
 use maud::{Markup, html};
 
 use super::FACT_CHARACTERS_MAX;
 use super::code_spans::{render_with_code, render_with_commands};
-use super::parts::{clip, clip_to, destination_url, format_count, outbox_url};
-use crate::state::OutboxStatus;
+use super::parts::{clip, clip_to, destination_url, format_count, format_number, outbox_url};
+use crate::state::{AdminState, OutboxStatus};
+use crate::types::ROWS_READ_MAX;
 
 /// Problems that are listed; the most severe come first.
 const LISTED_PROBLEMS_MAX: usize = 12;
@@ -44,6 +47,44 @@ pub(super) struct AttentionItem {
     details: Vec<Markup>,
     /// The text and target of a link.
     action: Option<(&'static str, String)>,
+    failed_events: Option<FailedEvents>,
+}
+
+/// The events that a problem counts.
+struct FailedEvents {
+    file_index: usize,
+    destination: String,
+    are_dead: bool,
+}
+
+impl FailedEvents {
+    /// A sentence with their types, unless none has one.
+    fn describe_types(&self, snapshot: &dyn Snapshot) -> Result<Option<String>, StoreError> {
+        let mut table = TypeTable::new(ROWS_READ_MAX);
+        if self.are_dead {
+            table.add_dead(snapshot, &self.destination)?;
+        } else {
+            table.add_failing(snapshot, &self.destination)?;
+        }
+
+        let sample =
+            if table.is_partial() { format!(" among {}", format_number(ROWS_READ_MAX.into())) } else { String::new() };
+        let counts = table.rows().into_iter().map(|(kind, counts)| (kind, counts.failing + counts.dead));
+        Ok(list_types(counts).map(|list| format!("Types{sample}: {list}")))
+    }
+}
+
+/// Adds the types of the failing events and dead letters to the problems that [`render_problems`] will list.
+pub(super) async fn name_types(admin: &AdminState, problems: &mut [AttentionItem]) {
+    problems.sort_by_key(|problem| problem.impact);
+
+    for problem in problems.iter_mut().take(LISTED_PROBLEMS_MAX) {
+        let Some(events) = problem.failed_events.take() else { continue };
+        // The problem is listed even if its types cannot be read.
+        if let Ok(Some(types)) = admin.read(events.file_index, move |snapshot| events.describe_types(snapshot)).await {
+            problem.details.insert(0, html! { (types) });
+        }
+    }
 }
 
 /// The problems of one outbox file and its destinations.
@@ -56,13 +97,20 @@ pub(super) fn outbox_problems(file_index: usize, outbox: &OutboxStatus, freshnes
             title,
             details: vec![render_with_commands(&clip_to(error, FACT_CHARACTERS_MAX))],
             action: None,
+            failed_events: None,
         });
     }
 
     if outbox.cutover_unfinished {
         let finding = ReplicaSummary::unfinished_cutover_finding(&outbox.database);
         let details = render_details(&finding);
-        problems.push(AttentionItem { impact: Impact::NoDelivery, title: finding.summary, details, action: None });
+        problems.push(AttentionItem {
+            impact: Impact::NoDelivery,
+            title: finding.summary,
+            details,
+            action: None,
+            failed_events: None,
+        });
     }
 
     for destination in outbox.destinations() {
@@ -80,6 +128,7 @@ pub(super) fn outbox_problems(file_index: usize, outbox: &OutboxStatus, freshnes
                 @if unlisted_count > 0 { " and " (unlisted_count) " more" }
             }],
             action: Some(("View unrouted events", outbox_url("/unrouted", file_index, &[]))),
+            failed_events: None,
         });
     }
     problems
@@ -95,12 +144,14 @@ pub(super) fn destination_problems(
 ) -> Vec<AttentionItem> {
     let name = destination.destination.as_str();
     let link_to_list = |text, path| Some((text, outbox_url(path, file_index, &[("destination", name)])));
+    let has_only_keys = outbox.blocked_counts(name).has_only_keys();
 
     let to_item = |finding: HealthFinding| {
         let action = match finding.kind {
             // The outbox has not registered the destination yet.
             _ if destination.lanes.is_empty() => None,
-            "held" | "rejected" => link_to_list("View blocked keys", "/blocked"),
+            "held" | "rejected" if has_only_keys => link_to_list("View blocked keys", "/blocked"),
+            "held" | "rejected" => link_to_list("View blocked events", "/blocked"),
             "dead_letters" => link_to_list("View dead letters", "/dead"),
             "no_relay" | "silent_relay" => Some(("View leases", "/leases".to_owned())),
             _ => Some(("Open destination", destination_url(file_index, name))),
@@ -110,6 +161,11 @@ pub(super) fn destination_problems(
             title: format!("{}: {}", outbox.label(name), finding.summary),
             details: render_details(&finding),
             action,
+            failed_events: matches!(finding.kind, "rejected" | "dead_letters").then(|| FailedEvents {
+                file_index,
+                destination: name.to_owned(),
+                are_dead: finding.kind == "dead_letters",
+            }),
         }
     };
 
@@ -123,7 +179,7 @@ fn render_details(finding: &HealthFinding) -> Vec<Markup> {
         if finding.kind == "stopped" {
             render_with_commands(&clip_to(cause, FACT_CHARACTERS_MAX))
         } else {
-            html! { (clip(cause)) }
+            html! { @if finding.is_example { "The errors differ, and this is an example: " } (clip(cause)) }
         }
     });
     let next_step = render_with_code(&clip_to(&finding.next_step, FACT_CHARACTERS_MAX));

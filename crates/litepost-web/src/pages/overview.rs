@@ -30,7 +30,7 @@ const DESTINATIONS_TABLE: HtmlTable<10> = HtmlTable(
         ("Pending", "number"),
         ("Running", "number"),
         ("Oldest", "number"),
-        ("Blocked keys", "number"),
+        ("Blocked", "number"),
         ("Scheduled", "number"),
         ("Dead letters", "number"),
         ("Delivered", "number"),
@@ -63,6 +63,8 @@ pub(super) async fn overview(
             outbox.status.iter().flat_map(|status| &status.destinations).map(|destination| (index, destination)),
         );
     }
+
+    attention::name_types(&admin, &mut problems).await;
 
     // A replica with many source files is shown as totals. Such a file is listed only if it needs attention.
     let replica_totals = ReplicaTotals::of(&outboxes, admin.freshness_ms);
