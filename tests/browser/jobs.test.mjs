@@ -45,7 +45,7 @@ before(async () => {
   litepost("migrate");
   relays.push(await startRelay(folder));
   browser = await launch();
-  page = await browser.newPage({ viewport: { width: 1200, height: 560 } });
+  page = await browser.newPage({ viewport: { width: 1200, height: 640 } });
 });
 after(async () => {
   await browser?.close();

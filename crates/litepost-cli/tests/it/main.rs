@@ -7,6 +7,7 @@ mod admin_config;
 mod admin_scope;
 mod aside;
 mod backup;
+mod by_type;
 mod check_connect;
 mod check_predicts;
 mod crash;
