@@ -225,6 +225,7 @@ fn check_warns_if_flask_has_put_the_outbox_into_its_instance_folder() {
     project.write("instance/a.db", "");
     assert_eq!(warnings(&project, &["database = 'sqlite:///a.db'", FILE]), [""; 0]);
 
+    project.execute("instance/a.db", "PRAGMA journal_mode = WAL");
     project.good(&["migrate", "--database", "instance/a.db"]);
     let found = warnings(&project, &["database = 'sqlite:///a.db'", FILE]);
     assert!(matches!(&found[..], [warning] if warning.contains("instance/a.db has an outbox")), "{found:?}");

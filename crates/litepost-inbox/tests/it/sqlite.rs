@@ -179,7 +179,7 @@ fn a_text_or_a_number_that_another_language_has_recorded_comes_back_as_its_text(
     let database = Database::with(InboxOptions { protect_duplicates: false, results: true, digests: false });
     let mut connection = database.connect();
     let tx = connection.transaction().unwrap();
-    database.inbox.claim_or_answer(&tx, &scope(), &id("m"), None).unwrap();
+    assert_eq!(database.inbox.claim_or_answer(&tx, &scope(), &id("m"), None).unwrap(), ClaimWithResult::First);
 
     for (value, text) in [("7", "7"), ("2.0", "2.0"), ("'done'", "done")] {
         tx.execute(&format!("UPDATE {} SET result = {value}", database.table()), ()).unwrap();
