@@ -7,7 +7,7 @@ import subprocess
 import sys
 
 import pytest
-from sqlalchemy import create_engine, text
+from sqlalchemy import create_engine, event, text
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
@@ -163,6 +163,18 @@ def committed_with_sql(engine):
         connection.exec_driver_sql("COMMIT")
 
 
+def enqueued_by_a_commit_listener(engine):
+    for _ in range(2):
+        with engine.begin() as connection:
+            event.listen(connection, "commit", export.enqueue)
+
+
+def enqueued_before_and_by_a_commit_listener(engine):
+    with engine.begin() as connection:
+        enqueue(connection)
+        event.listen(connection, "commit", export.enqueue)
+
+
 def rolled_back(engine):
     with Session(engine) as session:
         enqueue(session)
@@ -205,6 +217,8 @@ def duplicate(engine):
         (committed, 1),
         (closed_session_in_committed_connection, 1),
         (committed_with_sql, 1),
+        (enqueued_by_a_commit_listener, 2),
+        (enqueued_before_and_by_a_commit_listener, 2),
         (duplicate, 1),
         (rolled_back, 0),
         (failed_block, 0),
