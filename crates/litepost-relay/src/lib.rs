@@ -33,7 +33,7 @@ pub mod sinks {
     pub use litepost_sinks::fuzzing;
     pub use litepost_sinks::{find, ledger_ddl, reference, registry};
     #[doc(hidden)]
-    pub use litepost_sinks::{missing_feature, reload_handlers, terminal};
+    pub use litepost_sinks::{find_python, missing_feature, reload_handlers, terminal};
     #[cfg(feature = "postgres")]
     #[doc(hidden)]
     pub use litepost_sql::postgres::PostgresAddress;

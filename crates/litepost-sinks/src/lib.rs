@@ -37,7 +37,7 @@ pub use self::reference::reference;
 pub use self::reference::unwrapped;
 use self::sink::SinkType;
 #[doc(hidden)]
-pub use crate::programs::{release_handler_locks, reload_handlers};
+pub use crate::programs::{find_python, release_handler_locks, reload_handlers};
 
 pub mod dialect {
     //! SQL dialects: finds a statement's bind parameters, writes them in the target's form, and quotes identifiers.

@@ -136,14 +136,17 @@ pub(crate) fn run(command: &InitCommand) -> Result<(), CommandError> {
         )?;
     }
     if is_handler && let Some(registry) = handler::needed_package_registry(&command.folder, &answers.to) {
-        out.line(format_args!("the handler needs litepost's {registry} package"))?;
+        out.line(format_args!("the handler needs litepost's {registry} package; see docs/start/install.md"))?;
     }
     out.line("\nNext:")?;
     let place = |name: &str| crate::hints::quoted(&command.folder.join(name).display().to_string());
-    out.line(format_args!("  litepost migrate --config {}", place("litepost.toml")))?;
+    let is_working_directory = litepost::location::real(&command.folder) == litepost::location::real(Path::new("."));
+    let config_flag =
+        if is_working_directory { String::new() } else { format!(" --config {}", place("litepost.toml")) };
+    out.line(format_args!("  litepost migrate{config_flag}"))?;
     if !command.compose {
-        out.line(format_args!("  litepost run --config {}", place("litepost.toml")))?;
-    } else if command.folder == Path::new(".") {
+        out.line(format_args!("  litepost run{config_flag}"))?;
+    } else if is_working_directory {
         out.line("  docker compose up")?;
     } else {
         out.line(format_args!("  docker compose -f {} up", place(compose::FILE_NAME)))?;
@@ -238,44 +241,58 @@ fn configuration(answers: &InitAnswers) -> String {
         SinkKind::Http => ("webhook", "http", format!("url = {}", quoted(to))),
         SinkKind::Stdout => ("console", "stdout", String::new()),
     };
-    let about = if *key == "database" {
-        "# The application's own database: it writes its events in the same transaction as its rows."
+    let about = if *is_postgres {
+        "The application's own database. \"${DATABASE_URL}\" would keep the password out of this file."
+    } else if *key == "database" {
+        "The application's own database, relative to this file."
     } else {
-        "# One outbox file per table, in this directory."
+        "A directory with one outbox file per table, relative to this file."
     };
     let connection = if connection.is_empty() {
         String::new()
     } else {
         format!("\n[app.{app}.sink.{name}.connection]\n{connection}\n")
     };
+
+    let topics = format!("topics = [{}]", topics.join(", "));
+    let [admin, listen, retain, start, batch_size, topics, ordering] = align_comments([
+        ("# [admin]", "dashboard, API, /metrics, /live and /ready"),
+        ("# listen = \"127.0.0.1:8765\"", "another address needs token = \"${LITEPOST_ADMIN_TOKEN}\""),
+        ("retain = \"7d\"", "keeps delivered events, so that you can see or deliver them again"),
+        ("start = \"continue\"", "a topic that moves to another sink repeats no finished event"),
+        ("# batch_size = 500", "maximum events per batch"),
+        (&topics, "names, or patterns with *"),
+        ("ordering = \"keyed\"", "only events with the same key wait for each other"),
+    ]);
     format!(
         "# litepost: outboxes and their destinations. Run `litepost check` to validate this file.\n\
-         # Every key is in docs/reference/configuration.md. ${{NAME}} in a string is replaced by that environment variable.\n\
+         # Every key is in docs/reference/configuration.md.\n\
+         # ${{NAME}} in a string is replaced by that environment variable.\n\
          \n\
-         # [admin]                        # dashboard, API, /metrics, /live and /ready\n\
-         # listen = \"127.0.0.1:8765\"      # another address needs token = \"${{LITEPOST_ADMIN_TOKEN}}\"\n\
+         {admin}\n\
+         {listen}\n\
          \n\
          [app.{app}]\n\
-         {about}\n\
-         {key} = {place}                  # {remark}\n\
+         # {about}\n\
+         {key} = {place}\n\
          \n\
-         retain = \"7d\"                    # keeps delivered events, to fill a restored SQL destination again\n\
-         start = \"continue\"               # a topic that moves to another sink repeats no finished event\n\
-         # batch_size = 500               # maximum events per batch\n\
+         {retain}\n\
+         {start}\n\
+         {batch_size}\n\
          \n\
          [app.{app}.sink.{name}]\n\
          type = \"{kind}\"\n\
-         topics = [{topics}]              # names, or patterns with *\n\
-         ordering = \"keyed\"               # per key; \"key\" also orders events without one, per topic\n\
+         {topics}\n\
+         {ordering}\n\
          {connection}",
         place = quoted(place),
-        remark = if *is_postgres {
-            "or \"${DATABASE_URL}\", which keeps the password out of this file"
-        } else {
-            "relative to this file"
-        },
-        topics = topics.join(", "),
     )
+}
+
+/// Joins each setting and its comment into a line. All comments start in the same column.
+fn align_comments<const COUNT: usize>(lines: [(&str, &str); COUNT]) -> [String; COUNT] {
+    let width = lines.iter().map(|(setting, _)| setting.chars().count()).max().unwrap_or_default();
+    lines.map(|(setting, comment)| format!("{setting:width$}  # {comment}"))
 }
 
 /// As systemd reads a word: `%` begins a specifier, and white space ends it outside of quotes.

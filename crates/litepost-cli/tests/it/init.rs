@@ -80,6 +80,51 @@ fn the_npm_package_is_requested_only_if_it_is_missing() {
 }
 
 #[test]
+fn the_python_package_is_requested_only_if_it_is_missing() {
+    let place = Place::new();
+    // A checkout beside the application is no package.
+    place.write("litepost/README.md", "");
+    place.write("bare", "#!/bin/sh\nexec python3 -S \"$@\"\n");
+    std::fs::set_permissions(place.path("bare"), std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
+    let asks = |python: &str, search_path: &str| {
+        let mut init = place.command(&["init", "--sink=handler", "--force"]);
+        init.env("LITEPOST_PYTHON", place.path(python)).env("PYTHONPATH", search_path);
+        let answer = Answer::of(init.output().unwrap());
+        assert_eq!(answer.code, 0, "{answer:#?}");
+        answer.says("needs litepost's Python package")
+    };
+
+    let client = concat!(env!("CARGO_MANIFEST_DIR"), "/../../clients/python/src");
+    assert_eq!([asks("bare", client), asks("bare", ""), asks("absent", client)], [false, true, true]);
+}
+
+#[test]
+fn the_next_steps_name_the_configuration_only_if_it_is_elsewhere() {
+    let place = Place::new();
+    let here = place.folder().display().to_string();
+    for (folder, flag) in [(".", ""), (&here, ""), ("relay", " --config relay/litepost.toml")] {
+        let output = place.good(&["init", folder, "--force"]);
+        assert!(output.ends_with(&format!("\n  litepost migrate{flag}\n  litepost run{flag}\n")), "{output}");
+    }
+}
+
+#[test]
+fn the_comments_beside_settings_start_in_one_column() {
+    for flags in
+        [&["--sink=handler"][..], &["--database=data/a long name.db", "--topic=bestätigte-rechnungen", "--topic=b"]]
+    {
+        let place = Place::new();
+        place.good(&[&["init"], flags].concat());
+        let text = std::fs::read_to_string(place.path("litepost.toml")).unwrap();
+
+        let columns: Vec<usize> =
+            text.lines().filter_map(|line| Some(line.split_once("  # ")?.0.chars().count())).collect();
+        assert_eq!(columns, [columns[0]; 7], "{text}");
+        assert!(!text.contains("SQL") && !text.contains("\"key\""), "{text}");
+    }
+}
+
+#[test]
 fn the_next_step_after_compose_is_compose() {
     for (folder, command) in [(".", "docker compose up"), ("my relay", "docker compose -f 'my relay/compose.yaml' up")]
     {

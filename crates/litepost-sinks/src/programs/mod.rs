@@ -35,6 +35,7 @@ use process::RunningProgram;
 #[cfg(any(test, fuzzing))]
 pub use wire::feed;
 pub(super) use writer::PYTHON;
+pub use writer::find_python;
 
 pub(crate) const EXEC: SinkType = SinkType {
     name: "exec",

@@ -85,7 +85,7 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
 
 /// The interpreter: the one named by `LITEPOST_PYTHON`, the one beside this very program (a virtual environment that
 /// litepost was installed into), or the one in PATH.
-pub(super) fn find_python() -> PathBuf {
+pub fn find_python() -> PathBuf {
     if let Some(configured_path) = std::env::var_os("LITEPOST_PYTHON").filter(|name| !name.is_empty()) {
         return configured_path.into();
     }

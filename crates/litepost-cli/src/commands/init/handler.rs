@@ -3,6 +3,12 @@
 //! Invariant: a file is offered only for the default function, and only if no module of that name exists.
 
 use std::path::Path;
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+/// Python has five seconds to import the client.
+const IMPORT_POLL_COUNT: u32 = 250;
+const IMPORT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 const DEFAULT_PYTHON_FUNCTION: &str = "handlers:handle";
 const PYTHON_SOURCE: &str = r#"from litepost.handler import Event
@@ -40,15 +46,34 @@ pub(super) fn language_key(function: &str) -> &'static str {
     if is_file { "node" } else { "python" }
 }
 
-/// The registry of the package that `function` needs; `None` if Node.js would find the package from `folder`.
+/// The registry of the package that `function` needs; `None` if the relay's interpreter finds the package from `folder`.
 pub(super) fn needed_package_registry(folder: &Path, function: &str) -> Option<&'static str> {
     if language_key(function) == "python" {
-        return Some("Python");
+        return (!python_has_client(folder)).then_some("Python");
     }
 
     let folder = litepost::location::real(folder);
     let is_installed = folder.ancestors().any(|parent| parent.join("node_modules/litepost/package.json").is_file());
     (!is_installed).then_some("npm")
+}
+
+/// Whether the Python that the relay would start in `folder` can import the client.
+fn python_has_client(folder: &Path) -> bool {
+    let mut python = Command::new(litepost_relay::sinks::find_python());
+    python.args(["-B", "-c", "import litepost.handler"]).current_dir(folder);
+    let Ok(mut python) = python.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn() else {
+        return false;
+    };
+
+    for _ in 0..IMPORT_POLL_COUNT {
+        if let Ok(Some(status)) = python.try_wait() {
+            return status.success();
+        }
+        std::thread::sleep(IMPORT_POLL_INTERVAL);
+    }
+
+    let _ = python.kill().and_then(|()| python.wait());
+    false
 }
 
 /// The name and contents of the file to write for `function`. `None` unless it is a default function whose module does
