@@ -19,7 +19,7 @@ Exit codes:
 
 Logging: LOG_LEVEL=error|warn|info|debug|trace, or RUST_LOG for a filter; JSON unless stderr is a terminal.";
 
-/// A transactional outbox for SQLite: write events in your transaction, and a relay delivers them in order
+/// A transactional outbox for SQLite and PostgreSQL: write events and jobs in your transaction, and a relay delivers them
 #[derive(Debug, Parser)]
 #[command(name = "litepost", version = version(), after_help = EXIT_CODES, disable_help_subcommand = true)]
 pub(crate) struct Cli {
