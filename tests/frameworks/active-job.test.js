@@ -2,9 +2,10 @@ const assert = require("node:assert/strict");
 const { spawn } = require("node:child_process");
 const { once } = require("node:events");
 const fs = require("node:fs");
+const path = require("node:path");
 const { test } = require("node:test");
 const { server } = require("../../clients/node/test/postgres-server.js");
-const { application, block } = require("./recipes.js");
+const { ROOT, application, block } = require("./recipes.js");
 
 const JOB = `class WorkJob < ActiveJob::Base
   retry_on ArgumentError, attempts: 2, wait: 0
@@ -52,7 +53,7 @@ async function jobs(t, database, outbox) {
       puts "a line while Rails loads" if $0 == "-e" && defined?(Litepost)
       Rails.application.initialize!`,
     "config/environments/development.rb": `Rails.application.configure do\n${block("rails", "adapter")}end`,
-    "config/litepost_jobs.rb": block("rails", "config/litepost_jobs.rb"),
+    "config/litepost_jobs.rb": fs.readFileSync(path.join(ROOT, "examples/rails/litepost_jobs.rb"), "utf8"),
     "app/jobs/work_job.rb": JOB,
     "litepost.toml": config,
   };

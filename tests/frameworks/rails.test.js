@@ -59,7 +59,7 @@ async function lifeCycle(t, format) {
   // In the page's order, as a reader follows it.
   for (const { language, name, text } of blocks("rails")) {
     if (language === "sh" && name !== "load") await app.shell(text);
-    if (["adapter", "config/litepost_jobs.rb"].includes(name)) continue;
+    if (name === "adapter") continue;
     if (language === "ruby" && !(format === "sql" && name.endsWith("litepost.rb"))) app.write(name, text);
   }
   assert.match(app.read("events.jsonl"), /"total":4999/);
