@@ -133,8 +133,8 @@ fn where_tells_an_events_life() {
     assert_eq!(
         place.bad(1, &["where", "nothing"]),
         "shop.db: 4 of 4 events read\nerror: no outbox here has an event nothing\n  hint: give the event's id, or its position with --seq \
-         (`litepost tail --json` shows both); delivered events are pruned, so set retain = \"1d\" in the app's section to keep \
-         them for a day\n"
+         (`litepost tail --json` shows both); delivered events are pruned; if the app's section has no retain, set \
+         retain = \"1d\" to keep them for a day\n"
     );
     place.good(&["run", "--until-idle"]);
     place.good(&["prune", "--now"]);
