@@ -5,6 +5,7 @@ import gc
 import inspect
 import subprocess
 import sys
+import weakref
 
 import pytest
 from sqlalchemy import create_engine, event, text
@@ -75,6 +76,11 @@ def closed_connection(engine):
         enqueue(connection)
 
 
+def closed_connection_behind_a_proxy(engine):
+    with engine.connect() as connection:
+        enqueue(weakref.proxy(connection))
+
+
 def abandoned_session(engine):
     enqueue(Session(engine))
 
@@ -123,6 +129,7 @@ LOSSES = [
     closed_session,
     removed_scoped_session,
     closed_connection,
+    closed_connection_behind_a_proxy,
     abandoned_session,
     invalidated_session,
     committed_session_in_closed_connection,
@@ -175,6 +182,32 @@ def enqueued_before_and_by_a_commit_listener(engine):
         event.listen(connection, "commit", export.enqueue)
 
 
+def committed_behind_a_proxy(engine):
+    with engine.begin() as connection:
+        enqueue(weakref.proxy(connection))
+
+
+def enqueued_by_a_rollback_listener(engine):
+    with engine.connect() as connection:
+        event.listen(connection, "rollback", export.enqueue)
+        connection.begin()
+        connection.rollback()
+
+
+def enqueued_by_a_savepoint_listener(engine):
+    with engine.begin() as connection:
+        enqueue(connection)
+        event.listen(connection, "rollback_savepoint", lambda connection, *_: export.enqueue(connection))
+        connection.begin_nested().rollback()
+
+
+def detached_and_committed_with_sql(engine):
+    with engine.connect() as connection:
+        enqueue(connection)
+        connection.exec_driver_sql("COMMIT")
+        connection.detach()
+
+
 def rolled_back(engine):
     with Session(engine) as session:
         enqueue(session)
@@ -219,6 +252,10 @@ def duplicate(engine):
         (committed_with_sql, 1),
         (enqueued_by_a_commit_listener, 2),
         (enqueued_before_and_by_a_commit_listener, 2),
+        (committed_behind_a_proxy, 1),
+        (enqueued_by_a_rollback_listener, 0),
+        (enqueued_by_a_savepoint_listener, 1),
+        (detached_and_committed_with_sql, 1),
         (duplicate, 1),
         (rolled_back, 0),
         (failed_block, 0),
