@@ -85,6 +85,24 @@ def test_an_asynchronous_context_serves_only_async_jobs(tx):
     assert notes == ["run", "end"]
 
 
+def test_a_subclass_that_wraps_its_jobs_itself_keeps_its_method_names(tx):
+    notes = []
+
+    class NotingJobs(litepost.Jobs):
+        def __call__(self, event):
+            return self._run(event)
+
+        def _run(self, event):
+            notes.append(event.type)
+            return super().__call__(event)
+
+    jobs = NotingJobs()
+    jobs.job(lambda: notes.append("ran"), name="export").enqueue(tx)
+    testing.deliver(tx, jobs)
+
+    assert notes == ["export", "ran"]
+
+
 def test_a_cancelled_job_leaves_its_context():
     jobs, notes = litepost.Jobs(), []
 
