@@ -103,6 +103,8 @@ struct ReplicationState {
     notices: Arc<notices::NoticeLog>,
     /// Whether the target has been searched for values that are no longer replicated.
     has_checked_excluded_values: AtomicBool,
+    /// Whether the source's times have been sampled, and all values have fitted since.
+    has_checked_times: AtomicBool,
     /// Whether the target's tables have been this source's. Two running replicas must not keep taking them from each other.
     has_owned_tables: AtomicBool,
 }

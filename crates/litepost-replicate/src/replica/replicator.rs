@@ -61,6 +61,8 @@ struct ClaimedTarget {
     tables_to_reset: BTreeSet<String>,
     /// Whether the next transaction is needed even if no row has changed.
     needs_commit: bool,
+    /// Whether the source's times have been sampled for this connection.
+    has_time_samples: bool,
 }
 
 impl std::fmt::Debug for Replicator {
@@ -146,6 +148,7 @@ impl Replicator {
             match &commit_result {
                 Ok(Some(_)) if is_first_copy => self.replication.runtime.commit_size.grow(),
                 Err(Error::Target(_)) if is_first_copy => self.replication.runtime.commit_size.shrink(),
+                Err(Error::Unfit { .. }) => self.replication.runtime.has_checked_times.store(false, Ordering::Relaxed),
                 _ => {}
             }
             match commit_result {
@@ -156,6 +159,8 @@ impl Replicator {
                     tracing::warn!(%destination, %error, "the target is slow; trying again with a longer timeout");
                     return Ok(false);
                 }
+                // The error's advice depends on a sample, which the next step takes.
+                Err(Error::Unfit { .. }) if !session.has_time_samples => return Ok(false),
                 // The transaction was abandoned.
                 Ok(None) => return Ok(false),
                 Err(error) => return Err(error),
@@ -247,7 +252,15 @@ impl Replicator {
             let needs_copy = |name: &str| plan.copy.iter().any(|table| table == name);
             let restarted_tables = session.state.restart_outdated_copies(&shape, options, needs_copy)?;
             session.tables_to_reset.extend(restarted_tables);
-            self.replication.report_time_units(source, session.target.as_mut(), &session.tables_to_reset)?;
+
+            // A file of a pattern plans at each turn, which must not read its tables each time.
+            let has_checked_times = &self.replication.runtime.has_checked_times;
+            let has_work = session.needs_commit || !session.tables_to_reset.is_empty() || !session.state.is_complete();
+            session.has_time_samples = has_work || !has_checked_times.load(Ordering::Relaxed);
+            if session.has_time_samples {
+                self.replication.report_time_units(source, session.target.as_mut(), &session.tables_to_reset)?;
+                has_checked_times.store(true, Ordering::Relaxed);
+            }
         }
 
         // Events are missing from the log, so continue after them and copy every table again.
@@ -320,7 +333,14 @@ impl Replicator {
             needs_commit = !state.is_live;
             state.is_live = true;
         }
-        Ok(ClaimedTarget { target, state, planned_shape: None, tables_to_reset: BTreeSet::new(), needs_commit })
+        Ok(ClaimedTarget {
+            target,
+            state,
+            planned_shape: None,
+            tables_to_reset: BTreeSet::new(),
+            needs_commit,
+            has_time_samples: false,
+        })
     }
 
     /// Applies `batch` and further ones in one transaction. Returns the last of them, or `None` if the transaction must
@@ -331,7 +351,7 @@ impl Replicator {
         mut batch: ChangeBatch,
         max_reads: usize,
     ) -> Result<Option<ChangeBatch>, Error> {
-        let ClaimedTarget { target, state, planned_shape, tables_to_reset, needs_commit } = session;
+        let ClaimedTarget { target, state, planned_shape, tables_to_reset, needs_commit, .. } = session;
         let tables: Vec<String> = std::mem::take(tables_to_reset).into_iter().collect();
         if !tables.is_empty() {
             tracing::info!(destination = %self.replication.destination, tables = tables.join(", "), "copying tables");

@@ -59,6 +59,7 @@ const POSTGRES_ONLY: &[Scenario] = &[
     time_zones::local_times_in_keys_and_arrays,
     time_zones::times_as_go_prints_them,
     time_units::a_recognised_form_gets_only_its_own_advice,
+    time_units::times_are_sampled_again_only_after_a_value_has_not_fitted,
     time_units::late_times_get_a_warning,
     time_units::the_minutes_of_a_busy_table_are_recognised,
     time_units::never_in_another_unit_than_the_fixed_one_gets_a_warning,

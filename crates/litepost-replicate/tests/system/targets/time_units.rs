@@ -1,5 +1,7 @@
 //! Numbers become the times that they stand for, or the user is told which unit they need.
 
+use std::sync::atomic::{AtomicBool, Ordering};
+
 use super::{App, Server};
 
 /// A source with the table `name`, whose column `at` has `values`.
@@ -62,6 +64,28 @@ pub(super) fn a_recognised_form_gets_only_its_own_advice(server: &Server) {
     app.sync("DELETE FROM advised WHERE id = 1");
     assert_eq!(minutes(server, "advised"), "2027-01-04 18:00");
     assert_eq!(scan(&app), "");
+}
+
+pub(super) fn times_are_sampled_again_only_after_a_value_has_not_fitted(server: &Server) {
+    static HAS_WARNED: AtomicBool = AtomicBool::new(false);
+
+    let mut app = app_with_times(server, "turns", "REAL", "(NULL)");
+    app.options.types.insert("turns.at".into(), "timestamp:s".into());
+    let replication = app.replication();
+    replication.print_warnings(|_, _| HAS_WARNED.store(true, Ordering::Relaxed));
+    let take_turn = |sql: &str| {
+        app.db.execute_batch(sql).unwrap();
+        replication.replicator().unwrap().catch_up()
+    };
+
+    // A sample would show a Julian day.
+    take_turn("").unwrap();
+    take_turn("INSERT INTO turns (at) VALUES (2461410.25)").unwrap();
+    assert!(!HAS_WARNED.load(Ordering::Relaxed));
+
+    let error = take_turn("INSERT INTO turns (at) VALUES (2461411.123456789)").unwrap_err();
+    assert!(error.to_string().contains("timestamp:julian"), "{error}");
+    assert!(HAS_WARNED.load(Ordering::Relaxed));
 }
 
 pub(super) fn late_times_get_a_warning(server: &Server) {
