@@ -78,13 +78,14 @@ impl SinkFactory for Factory {
             let replication = self.replication.clone();
             let (plan_sender, plan_receiver) = oneshot::channel();
             spawn_thread(move || drop(plan_sender.send(replication.plan())))?;
-            let clear_text = self.replication.target().find_clear_text().await;
             let plan = match plan_receiver.await.map_err(|_| thread_ended_error())? {
                 Ok(plan) => plan,
                 Err(Error::Target(outage)) => return Err(outage),
                 Err(error) => return Ok(vec![InspectionFinding::broken(error.to_string(), error.hint())]),
             };
 
+            // After the plan, because the role may have only one connection left.
+            let clear_text = self.replication.target().find_clear_text().await;
             let table_findings = plan.tables.iter().map(|table| {
                 let description = format!("a copy of table {}", table.name);
                 if table.copy { InspectionFinding::creates(description) } else { InspectionFinding::found(description) }

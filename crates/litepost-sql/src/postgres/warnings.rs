@@ -7,6 +7,7 @@ use std::time::Duration;
 use litepost_engine::inspect::InspectionFinding;
 use litepost_engine::warning::ConnectionWarning;
 
+use super::OpenConnection;
 use super::address::{HostEntry, PostgresAddress};
 use super::tls::TlsMode;
 
@@ -34,9 +35,15 @@ impl PostgresAddress {
     /// Connects if the address has certificates and does not require TLS, and reports a connection in clear text.
     #[doc(hidden)]
     pub async fn find_clear_text(&self, timeout: Duration) -> Option<InspectionFinding> {
+        self.unused_certificates()?;
+        self.clear_text_finding(&self.open(timeout).await.ok()?)
+    }
+
+    /// Reports `connection` if it is in clear text, although the address has certificates.
+    #[doc(hidden)]
+    pub fn clear_text_finding(&self, connection: &OpenConnection) -> Option<InspectionFinding> {
         // Nothing that is sent over a Unix socket leaves the machine.
         let warning = self.unused_certificates().filter(|_| !self.has_only_unix_sockets())?;
-        let connection = self.open(timeout).await.ok()?;
         (!connection.is_encrypted).then(|| warning.clear_text_finding())
     }
 

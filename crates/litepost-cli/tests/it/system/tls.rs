@@ -89,6 +89,12 @@ fn postgresql_with_a_certificate_fails_a_strict_check_only_in_clear_text() {
             assert_report();
         }
 
+        // One connection is enough.
+        server.psql("CREATE ROLE single LOGIN CONNECTION LIMIT 1 IN ROLE postgres");
+        let connection = format!("url = '{}?user=single', tls_root_cert = 'cert.pem'", server.url());
+        configure(&project, "db.d]\ntables = ['orders']\ntype = 'postgres'", &connection);
+        assert_report();
+
         let outbox = format!("{}?sslrootcert=cert.pem", server.url());
         project.configure(&format!("[app.a]\ndatabase = '{outbox}'\n[app.a.sink.s]\ntype = 'blackhole'"));
         project.good(&["migrate"]);

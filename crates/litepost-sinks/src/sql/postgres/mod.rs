@@ -95,10 +95,8 @@ impl ServerBackend for Database {
         context: &SinkContext,
         options: &SqlSinkOptions,
     ) -> Result<(PostgresSession, Vec<InspectionFinding>), Unavailable> {
-        // Side by side, because a server that is waking up delays both.
-        let (connected, clear_text) = join(self.address.open(self.limits.connect), self.find_clear_text()).await;
-        let connected = connected?;
-        let tls = clear_text.or(connected.tls_finding());
+        let connected = self.address.open(self.limits.connect).await?;
+        let tls = self.address.clear_text_finding(&connected).or(connected.tls_finding());
         let mut session = start(self, connected, true, None).await?;
         let obstacles = inspect::check_write_access(&mut session, &context.destination, options);
         let mut found = within(self.limits.batch, LATE, obstacles).await?;
