@@ -80,6 +80,19 @@ appendFileSync("imported", `${process.pid}\n`);
 setTimeout(() => createServer().listen(`\0${process.cwd()}`), 20);
 "#;
 
+/// It takes its lock at the first call, because a reload imports it beside the old process. The listener delays its end.
+const LINGERING_NODE_HANDLER: &str = r#"
+import { mkdirSync, rmdirSync } from "node:fs";
+import { run as runJob } from "./jobs.mjs";
+
+process.on("beforeExit", () => {});
+export async function run(event) {
+  mkdirSync("lock");
+  process.on("exit", () => rmdirSync("lock"));
+  await runJob(event);
+}
+"#;
+
 const PYTHON_WITH_PORT: &str = "connection.python = 'exclusive:run'\nconnection.env.HOLDS = 'port'";
 const PYTHON_WITH_LOCK: &str = "connection.python = 'exclusive:run'\nconnection.env.HOLDS = 'lock'";
 const NODE_WITH_PORT: &str = "connection.node = './exclusive.mjs:run'";
@@ -103,6 +116,7 @@ fn create_project(database: &str, settings: &[&str]) -> Project {
     project.write("jobs.mjs", NODE_HANDLER);
     project.write("exclusive.py", EXCLUSIVE_PYTHON_HANDLER);
     project.write("exclusive.mjs", EXCLUSIVE_NODE_HANDLER);
+    project.write("lingering.mjs", LINGERING_NODE_HANDLER);
     project.write("server", "first");
     std::fs::create_dir(project.path("node_modules")).unwrap();
     std::os::unix::fs::symlink(release::path("clients/node"), project.path("node_modules/litepost")).unwrap();
@@ -223,6 +237,22 @@ fn an_idle_process_ends_before_the_next_one_starts() {
 
         shop.recover_from_dropped_connections();
         assert_eq!(read_ids(&shop.project, "imported").len(), 2);
+    });
+}
+
+#[test]
+fn after_a_reload_an_idle_process_ends_before_the_next_one_starts() {
+    let settings = ["max_attempts = 1\nconcurrency = 1\nconnection.node = './lingering.mjs:run'"];
+    run_each(&[("shop.db", &settings), ("s*.db", &settings)], |mut shop| {
+        let count = |column: &str| format!("SELECT coalesce(sum({column}), 0) FROM litepost_cursor");
+        for settled_count in [1, 2] {
+            shop.enqueue("query");
+            shop.relay.until("the job is settled", |_| {
+                shop.project.column::<i64>("shop.db", &count("delivered + dead")) == [settled_count]
+            });
+            assert_eq!(shop.project.column::<i64>("shop.db", &count("dead")), [0]);
+            shop.project.good(&["reload"]);
+        }
     });
 }
 
