@@ -30,7 +30,7 @@ from .outbox import Outbox
 from .schema import Migrated, ddl, migrate, require_current, set_max_pending
 from .statement import Args, Json, Value, encode_statement
 
-__version__ = "0.1.8"
+__version__ = "0.2.0"
 
 __all__ = [
     "enqueue",

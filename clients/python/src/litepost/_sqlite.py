@@ -17,7 +17,7 @@ from ._busy import Backoff
 
 __all__ = ["BUSY_TIMEOUT_S", "PACKAGE_VERSION", "connect", "enable_wal", "is_busy", "patiently", "wait"]
 
-PACKAGE_VERSION = "0.1.8"
+PACKAGE_VERSION = "0.2.0"
 
 BUSY_TIMEOUT_S = 10.0
 """How long to wait for a lock unless said otherwise."""
