@@ -32,10 +32,6 @@ pub use litepost_inbox::{
 };
 use sqlx::Transaction;
 
-// Names from earlier releases.
-#[doc(no_inline)]
-pub use self::{ClaimWithResult as Answer, RedeliveryHorizon as Horizon};
-
 /// A database with an inbox. Implemented for sqlx's `Postgres`, `MySql` and `Sqlite`, as their features say.
 pub trait InboxDatabase: sqlx::Database {
     /// The driver of a claim, on the connection of a transaction.

@@ -12,10 +12,6 @@ use serde::Deserialize;
 
 use crate::mask::{HIDDEN, SecretMasks};
 
-// Names from earlier releases.
-#[doc(no_inline)]
-pub use self::Redacted as Hidden;
-
 /// A client library's value that contains a secret.
 #[derive(Clone)]
 pub struct Redacted<T>(T);

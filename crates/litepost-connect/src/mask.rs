@@ -11,10 +11,6 @@ use base64::engine::general_purpose::STANDARD_NO_PAD;
 
 use crate::uri::decoded;
 
-// Names from earlier releases.
-#[doc(no_inline)]
-pub use self::SecretMasks as Secrets;
-
 /// The replacement of a secret that has no name.
 pub const HIDDEN: &str = "***";
 /// This many leading bytes of a secret are masked without the rest, because the text may have been cut.

@@ -41,12 +41,3 @@ pub use statement::{BindValue, Statement, StatementError};
 #[doc(hidden)]
 pub use stop::{DeliveryStop, StopReason};
 pub use units::{ClockReading, Millis, Seq};
-
-// Names from earlier releases.
-#[doc(hidden)]
-pub use self::DeliveryStop as Stop;
-#[doc(no_inline)]
-pub use self::{
-    AppliedEvents as Applied, BindValue as Value, ClockReading as Now, FormerLaneWatermarks as FormerLanes,
-    LaneAssignment as Split, LogChunk as Chunk, OrderingGroup as Line, OrderingGroupKind as LineKind,
-};

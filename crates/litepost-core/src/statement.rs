@@ -11,10 +11,6 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
-// Names from earlier releases.
-#[doc(no_inline)]
-pub use self::{BindArgs as Args, BindValue as Value};
-
 /// The `type` of a statement event.
 pub const STATEMENT_KIND: &str = "sql";
 

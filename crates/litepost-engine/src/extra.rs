@@ -14,12 +14,6 @@ use crate::table_gate::TableOrder;
 use crate::transform::EventTransform;
 use crate::warning::ConnectionWarning;
 
-// Names from earlier releases.
-#[doc(no_inline)]
-pub use self::ProgramKind as Program;
-#[doc(hidden)]
-pub use self::SuccessionPolicy as Succession;
-
 /// What a relay does with an outbox that was moved, restored or copied.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]

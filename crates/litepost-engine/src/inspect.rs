@@ -6,10 +6,6 @@
 
 use serde::Serialize;
 
-// Names from earlier releases.
-#[doc(no_inline)]
-pub use self::InspectionFinding as Finding;
-
 /// The kind of a finding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]

@@ -12,12 +12,6 @@ use litepost_store::{LaneWrite, StoreError};
 use crate::sink::SinkContext;
 use crate::verdicts::UnwrittenVerdicts;
 
-// Names from earlier releases.
-#[doc(no_inline)]
-pub use self::{
-    AppliedTransaction as Applied, LedgerStamp as Stamp, OutOfOrderRecord as Record, UnrecordedOutcomes as Unrecorded,
-};
-
 /// The outcomes that the outbox must record before a lane's next settlement.
 #[derive(Clone, Debug, Default)]
 pub struct UnrecordedOutcomes(Arc<Mutex<OutcomesToRecord>>);

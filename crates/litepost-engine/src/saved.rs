@@ -7,10 +7,6 @@ use std::collections::HashMap;
 use litepost_core::pipeline::LaneState;
 use litepost_core::{OrderingGroup, Seq};
 
-// Names from earlier releases.
-#[doc(no_inline)]
-pub use self::SettledEvents as Saved;
-
 /// Which events of a lane are settled. A blocked key or paused topic leaves only its own events unsettled.
 #[derive(Clone, Debug)]
 pub struct SettledEvents {

@@ -15,10 +15,6 @@ use litepost_core::{
 use crate::clock;
 use crate::verdicts::InheritedVerdicts;
 
-// Names from earlier releases.
-#[doc(no_inline)]
-pub use self::EventTransform as Transform;
-
 /// Up to this size, a delivery is transformed in less time than it takes to hand it to another thread.
 const INLINE_BYTES_MAX: usize = 16 << 10;
 /// The rest of a delivery is deferred after this time.

@@ -16,13 +16,6 @@ use crate::inbox::Inbox;
 pub use crate::claim::{ClaimOutcome, claim, record};
 pub use crate::sql::{Dialect, FilteredSql, InboxSql, ScopeFilter};
 
-// Names from earlier releases.
-#[doc(no_inline)]
-pub use self::{
-    DeletedBatch as Batch, ExistingMarker as Seen, InboxSql as Sql, MarkerPage as Page, MarkerTotals as Totals,
-    ScopeFilter as Filter,
-};
-
 /// What a claim is about.
 #[derive(Debug, Clone, Copy)]
 #[non_exhaustive]

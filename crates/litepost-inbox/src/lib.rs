@@ -76,13 +76,3 @@ pub use inbox::{Inbox, InboxOptions};
 pub use sql::Dialect;
 pub use status::{InboxStatus, ScopeStatus};
 pub use table::TableName;
-
-// Names from earlier releases.
-#[cfg(feature = "tokio-postgres")]
-#[doc(no_inline)]
-pub use self::PreparedClaim as Prepared;
-#[doc(no_inline)]
-pub use self::{
-    ClaimWithResult as Answer, CleanupProgress as Progress, DatabaseTime as Moment, InboxStatus as Status,
-    RedeliveryHorizon as Horizon,
-};

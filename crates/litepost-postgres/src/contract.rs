@@ -5,10 +5,6 @@
 use litepost::contract::InsertValue;
 use litepost::{EnqueueError, NewEvent};
 
-// Names from earlier releases.
-#[doc(no_inline)]
-pub use self::OutboxInsert as Row;
-
 /// Takes the fields of [`OutboxInsert`] in order, and returns one row for [`Enqueued::from_row`].
 pub const ENQUEUE: &str = "SELECT event_id, event_version FROM litepost_enqueue($1::text, $2::bytea, $3::boolean, \
     $4::text, $5::text, $6::text, $7::bigint, $8::boolean, $9::text, $10::text, $11::bigint, $12::bigint, $13::text)";

@@ -57,12 +57,3 @@ pub use other_schemas::name_other_outboxes;
 pub use schema::{MigrationReport, SchemaState};
 #[doc(hidden)]
 pub use sequencer::{IntakeBacklog, Sequencer};
-
-// Names from earlier releases.
-#[doc(hidden)]
-pub use self::{
-    ConnectFn as Connect, IntakeBacklog as Backlog, LogBrowser as Browser, OutboxImport as Import,
-    ServerFinding as Finding, ServerHealth as Health,
-};
-#[doc(no_inline)]
-pub use self::{EnqueueLimit as Limit, MigrationReport as Migrated};

@@ -9,10 +9,6 @@ use litepost_store::meta;
 use crate::PostgresStore;
 use crate::db::{Db, RowColumns as _};
 
-// Names from earlier releases.
-#[doc(no_inline)]
-pub use self::MigrationReport as Migrated;
-
 /// The schema version that [`PostgresStore::migrate`] produces.
 pub const VERSION: u32 = 2;
 

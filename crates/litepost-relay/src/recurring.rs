@@ -15,10 +15,6 @@ use serde::{Deserialize, Serialize};
 
 pub use self::calendar::CronExpression;
 
-// Names from earlier releases.
-#[doc(no_inline)]
-pub use self::{CronExpression as Expression, RecurringEvent as Recurring, RecurringStatus as Outlook};
-
 /// A stored time that is further ahead of the clock was written by a wrong clock.
 const AHEAD_MS_MAX: i64 = 86_400_000;
 

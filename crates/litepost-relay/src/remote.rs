@@ -3,7 +3,7 @@
 //! Invariants: nothing is written, here or there; a healthy outbox that is in use never fails. So each side is read after the one
 //! that is written later: what a destination has confirmed before its ledger, and the log and the leases after it.
 
-use litepost::operate::DestinationLoss;
+use litepost_store::operations::DestinationLoss;
 use litepost::{LedgerProblem, StoreError, VerifyProblem};
 use litepost_core::{Seq, Unavailable};
 use litepost_engine::recovery::{self, Ledger, LedgerConflict, OutboxEvidence, decide};
@@ -15,10 +15,6 @@ use litepost_store::snapshot::OutboxIdentity;
 
 use crate::config::{Destination, OutboxFile};
 use crate::sink::LedgerSelector;
-
-// Names from earlier releases.
-#[doc(no_inline)]
-pub use self::RemoteLoss as Loss;
 
 /// What does not fit together between `outbox` and the ledgers of its destinations.
 pub async fn compare(outbox: &OutboxFile) -> Result<Vec<VerifyProblem>, StoreError> {

@@ -15,12 +15,6 @@ pub use litepost_replicate::{ReplicaSummary, summaries as summaries_of};
 
 use crate::relay::{DestinationConfig, OutboxConfig, SourceConfig};
 
-// Names from earlier releases.
-#[doc(hidden)]
-pub use self::ReplicaSummary as Summary;
-#[doc(no_inline)]
-pub use self::{ReplicaProgress as Progress, ReplicationOptions as Options};
-
 /// The progress of every replica that has triggers in `database`. Only reads.
 pub fn progress(database: &Path) -> Result<Vec<ReplicaProgress>, Error> {
     if !database.is_file() {

@@ -22,10 +22,6 @@ use litepost_store::Store;
 #[cfg(feature = "postgres")]
 pub use self::server::{PostgresOutbox, set_byte_limit};
 
-// Names from earlier releases.
-#[doc(no_inline)]
-pub use self::OutboxLocation as Location;
-
 /// Where an outbox is. It is not a path, so only [`Self::file`] can lead to a file operation.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum OutboxLocation {

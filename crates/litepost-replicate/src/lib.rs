@@ -35,9 +35,6 @@ mod replica;
 pub mod table;
 mod time_zones;
 
-/// The released name of [`destination`].
-#[doc(hidden)]
-pub use destination as target;
 pub use error::Error;
 pub use options::ReplicationOptions;
 #[doc(hidden)]
@@ -49,11 +46,3 @@ pub use replica::{
     stored_rounding, stored_tables, stored_time_zones, summaries, uninstall,
 };
 pub use time_zones::TimeZones;
-
-// Names from earlier releases.
-#[doc(no_inline)]
-pub use self::{
-    ReplicaBacklogs as Backlogs, ReplicaComparison as Comparison, ReplicaProgress as Progress,
-    ReplicaSummary as Summary, ReplicationOptions as Options, ReplicationPlan as Plan, SchemaWatcher as Capture,
-    SharedTableSource as Member, TableSelection as Selection, UninstallOutcome as Uninstalled,
-};

@@ -2,10 +2,6 @@
 
 use serde::{Deserialize, Serialize};
 
-// Names from earlier releases.
-#[doc(no_inline)]
-pub use self::{RowIdentity as Identity, RowKey as Key, SourceRow as Row, SourceValue as Value};
-
 /// A value exactly as SQLite stores it.
 #[derive(Clone, Debug, PartialEq)]
 pub enum SourceValue {

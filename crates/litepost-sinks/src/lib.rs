@@ -49,12 +49,6 @@ pub mod dialect {
         TranslatedStatement, translate,
     };
 
-    // Names from earlier releases.
-    #[doc(no_inline)]
-    pub use self::{
-        ArgumentShape as Arguments, AssignedParameters as Assigned, ColumnRef as Column,
-        TranslatedStatement as Translated,
-    };
 }
 
 /// Every sink type, in the order in which they are listed to people.

@@ -17,10 +17,6 @@ use ring::rand::{SecureRandom as _, SystemRandom};
 use secrecy::{ExposeSecret as _, SecretString};
 use serde::{Deserialize, Serialize};
 
-// Names from earlier releases.
-#[doc(no_inline)]
-pub use self::{EncryptionKey as Key, ProtectedHeader as Sealed};
-
 /// Bytes of a key.
 const KEY_BYTES: usize = 32;
 /// Bytes of the tag.

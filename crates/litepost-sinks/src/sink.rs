@@ -7,12 +7,6 @@ pub use litepost_connect::settings::{SinkConfigError, SinkSettings};
 pub use litepost_engine::sink::DeliveryPreview;
 pub use litepost_engine::sink::{Batch, LedgerRow, LedgerSelector, LogPeek, Sink, SinkContext, SinkFactory};
 
-// Names from earlier releases.
-#[doc(hidden)]
-pub use self::DeliveryPreview as Preview;
-#[doc(no_inline)]
-pub use self::LedgerSelector as LedgerOf;
-
 /// What a sink type tells about itself: one entry in the registry, from which configuration, `litepost sinks`, docs
 /// and the conformance tests follow.
 pub struct SinkType {

@@ -18,10 +18,6 @@ use litepost_core::{Rejection, Unavailable};
 
 pub use self::time_limits::TimeLimits;
 
-// Names from earlier releases.
-#[doc(no_inline)]
-pub use self::SqlFault as Fault;
-
 /// Why a single statement failed.
 #[derive(Debug)]
 pub enum SqlFault {

@@ -4,7 +4,6 @@
 
 mod read;
 
-use std::any::Any;
 use std::fmt::Debug;
 use std::ops::RangeInclusive;
 
@@ -20,13 +19,6 @@ use crate::routing::SettledByLanes;
 use crate::routing::undelivered::{self, UndeliveredReason};
 use crate::snapshot::{Cursor, Snapshot};
 use crate::{Cancellation, StoreError};
-
-// Names from earlier releases.
-#[doc(no_inline)]
-pub use self::{
-    AdminConnection as Admin, BlockedGroupInLane as Blocked, CommitOrder as Commit, RelayEvent as OwnEvent,
-    SelectedDeadLetters as Selection, SelectorField as Field,
-};
 
 /// Names the writes of a rename in errors.
 pub const RENAMING: &str = "renaming a destination";
@@ -56,7 +48,7 @@ pub struct RelayEvent<'a> {
 }
 
 /// An operator's connection. It has one snapshot or transaction at a time.
-pub trait AdminConnection: Any + Debug + Send {
+pub trait AdminConnection: Debug + Send {
     /// Begins a read transaction, which blocks no writer.
     fn snapshot(&self) -> Result<Box<dyn Snapshot + '_>, StoreError>;
 

@@ -5,10 +5,6 @@ use serde::Serialize;
 
 use crate::{Snapshot, StoreError};
 
-// Names from earlier releases.
-#[doc(no_inline)]
-pub use self::AsideSummary as Summary;
-
 /// Counts of the events that an outbox keeps outside normal delivery.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 #[non_exhaustive]

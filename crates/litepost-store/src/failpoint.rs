@@ -126,10 +126,6 @@ pub const fn clock_ms() -> i64 {
 #[cfg(feature = "failpoints")]
 pub use armed::clock_ms;
 
-// Names from earlier releases.
-#[doc(no_inline)]
-pub use self::Failpoint as Point;
-
 /// The length of a timer that tests wait for. With failpoints, `LITEPOST_SHORT_TIMERS` shortens it to a tenth.
 pub fn timer_ms(usual: u32) -> u32 {
     let is_short = cfg!(feature = "failpoints") && std::env::var_os("LITEPOST_SHORT_TIMERS").is_some();

@@ -17,10 +17,6 @@ pub use self::full::ReachedLimit;
 use crate::operations::PauseRecord;
 use crate::status::DestinationCondition;
 
-// Names from earlier releases.
-#[doc(no_inline)]
-pub use self::{HealthFinding as Finding, HealthProblem as Problem, ProcessLivenessCache as Holders};
-
 /// How long an event may be pending, unless the configuration says otherwise.
 pub const DEFAULT_FRESHNESS_MS: i64 = 300_000;
 

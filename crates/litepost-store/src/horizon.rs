@@ -10,10 +10,6 @@ use crate::StoredState;
 use crate::lineage::{read_json_setting, save_json_setting, state_name};
 use crate::meta;
 
-// Names from earlier releases.
-#[doc(no_inline)]
-pub use self::{LaneHorizon as Horizon, SettledPositions as Settled};
-
 /// The positions up to which every event is settled.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SettledPositions {

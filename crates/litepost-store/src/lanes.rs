@@ -8,14 +8,6 @@ use litepost_core::{Event, HeaderFilter, Lane, LaneAssignment, Millis, Seq, Topi
 
 pub use crate::holder::{HolderInfo, describe_holder, holder_is_gone};
 
-// Names from earlier releases.
-#[doc(no_inline)]
-pub use self::{
-    AsideCleanupReport as Tended, DestinationFilter as Routing, FormerAssignment as FormerSplit,
-    HandoverRequest as Wish, LaneDemand as Demand, LeaseHeartbeat as Beat, LeaseResponse as Acquire,
-    PruneReport as Pruned, RetentionPolicy as Retention, SettlementOutcome as Settled, StartPosition as Start,
-};
-
 /// Where a new destination begins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StartPosition {

@@ -9,12 +9,6 @@ use litepost_core::LaneAssignment;
 use crate::StoreError;
 use crate::lanes::{HandoverRequest, HolderInfo, Lease, LeaseHeartbeat, LeaseResponse};
 
-// Names from earlier releases.
-#[doc(no_inline)]
-pub use self::{
-    LaneHolder as Holding, LeaseExpiryTimer as Silence, LeaseRequester as Asks, WrittenHeartbeats as Shown,
-};
-
 /// The token and heartbeat that this process last wrote for each lane. There are two heartbeats after a failed commit,
 /// which may still have taken effect.
 #[derive(Clone, Debug, Default)]

@@ -9,10 +9,6 @@ use crate::meta;
 use crate::snapshot::Cursor;
 use crate::{Snapshot, StoreError};
 
-// Names from earlier releases.
-#[doc(no_inline)]
-pub use self::EpochCarryover as CarriedOver;
-
 /// The positions that a destination had confirmed when an epoch ended. Its ledger must still show them when the next
 /// epoch first connects.
 #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -13,10 +13,6 @@ use crate::lanes::Lease;
 use crate::lineage::state_name;
 use crate::meta;
 
-// Names from earlier releases.
-#[doc(no_inline)]
-pub use self::WhereVerdict as Verdict;
-
 /// The positions in one page. Each hexadecimal digit has four, the lowest in its lowest bit.
 const POSITIONS_PER_PAGE: i64 = 2_048;
 

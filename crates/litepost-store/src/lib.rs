@@ -64,7 +64,3 @@ pub use snapshot::{Snapshot, StoreReader};
 pub use state::StoredState;
 pub use store::Store;
 pub use value::StoredValue;
-
-// Names from earlier releases.
-#[doc(no_inline)]
-pub use self::{LoadedLane as Loaded, StoreReader as Reader, StoredValue as Value};

@@ -24,13 +24,6 @@ use crate::routing;
 use crate::snapshot::{Cursor, Snapshot};
 use crate::{StoreError, clock};
 
-// Names from earlier releases.
-#[doc(no_inline)]
-pub use self::{
-    AdoptionSignature as Signature, LedgerWatermark as Watermark, NameTakeover as Takeover, OutboxLineage as Lineage,
-    RepairRecord as Repair, TermFork as Fork,
-};
-
 /// Older forks are forgotten.
 const FORKS_MAX: usize = 16;
 

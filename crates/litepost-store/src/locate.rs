@@ -12,10 +12,6 @@ use crate::routing::{FilterChange, has_taken};
 use crate::snapshot::first_event_at_or_after;
 use crate::{Snapshot, StoreError};
 
-// Names from earlier releases.
-#[doc(no_inline)]
-pub use self::{DeliveryState as State, EventStatus as Life, LookupMethod as Found, StatusAtDestination as Fate};
-
 /// How the event was found.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]

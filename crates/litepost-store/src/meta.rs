@@ -3,10 +3,6 @@
 //! Invariants: a spelling is a stored format, and never changes. Rust code builds these names only here. The stores' SQL and the
 //! Python and Node.js packages spell out the few that they read themselves. Numbers and positions are stored in decimal.
 
-// Names from earlier releases.
-#[doc(no_inline)]
-pub use self::{MetaMovePolicy as OnMove, MetaRowFamily as Family, MetaRowScope as Scope};
-
 /// The subject that a row describes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MetaRowScope {

@@ -17,12 +17,6 @@ use crate::lanes::Lease;
 use crate::lineage::state_name;
 use crate::meta;
 
-// Names from earlier releases.
-#[doc(no_inline)]
-pub use self::{
-    AppliedTransaction as Applied, LedgerStamp as Stamp, OutOfOrderComparison as Comparison, OutOfOrderRecord as Record,
-};
-
 /// The newest transactions move to a setting of their own when they take about this many bytes.
 const PAGE_BYTES: usize = 4_096;
 /// The size of a transaction without its positions.

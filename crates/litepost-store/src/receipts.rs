@@ -4,10 +4,6 @@ use crate::StoreError;
 use crate::digest::RangeDigest;
 use crate::lanes::RetentionPolicy;
 
-// Names from earlier releases.
-#[doc(no_inline)]
-pub use self::{ReceiptRow as Range, ReceiptWrite as Change, ReceiptWriteReport as Written};
-
 /// A receipt that has this many events is full.
 const MAX_RECEIPT_EVENTS: i64 = 10_000;
 /// A receipt of this age takes no more events, so that its times stay precise enough to be useful.

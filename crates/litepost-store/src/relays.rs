@@ -10,10 +10,6 @@ use crate::holder::{HolderInfo, holder_is_gone};
 use crate::meta;
 use crate::{Snapshot, Store, StoreError, clock};
 
-// Names from earlier releases.
-#[doc(no_inline)]
-pub use self::{RelayRegistration as Registration, SleepAnnouncement as Sleep};
-
 /// Bounds the registrations of other hosts and containers, whose exit cannot be observed.
 const MAX_UNOBSERVABLE_REGISTRATIONS: usize = 64;
 

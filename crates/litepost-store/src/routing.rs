@@ -74,16 +74,6 @@ use crate::meta;
 use crate::state::StoredState;
 pub use crate::state::{DistinctEventKinds, EnvelopeVisitor, EventEnvelope, LanePosition, StateTransaction};
 
-// Names from earlier releases.
-#[doc(no_inline)]
-pub use self::{
-    ConfiguredDestination as Configured, DestinationProfile as Profile, DistinctEventKinds as Kinds,
-    EventEnvelope as Envelope, FilterChangeOutcome as Routed, FinalLaneState as FinalState, LedgerEra as Era,
-    PredecessorDestination as Predecessor, ReceiverDifferences as Differences, RemovedSinkReport as Removed,
-    SinkRename as Rename, StateTransaction as Transaction, UnroutedCheckpoint as Checked,
-    UnsettledLedgerRows as Unsettled,
-};
-
 /// How long unrouted events are kept unless configured otherwise, in milliseconds.
 pub const DEFAULT_RETAIN_UNROUTED_MS: i64 = 7 * 86_400_000;
 

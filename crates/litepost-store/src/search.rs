@@ -13,10 +13,6 @@ use serde_json::value::{RawValue, to_raw_value};
 use crate::snapshot::ScanDirection;
 use crate::{Snapshot, StoreError, StoredValue};
 
-// Names from earlier releases.
-#[doc(no_inline)]
-pub use self::{EventWithBody as Body, SearchHit as Found, SearchQuery as Search, SearchResults as Results};
-
 /// The conditions of a search; all that are given must match.
 #[derive(Clone, Debug, Default)]
 pub struct SearchQuery {

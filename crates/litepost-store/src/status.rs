@@ -13,13 +13,6 @@ use crate::operations::PauseRecord;
 use crate::snapshot::{Cursor, TopicCount};
 use crate::{Snapshot, StoreError};
 
-// Names from earlier releases.
-#[doc(no_inline)]
-pub use self::{
-    DestinationCondition as Condition, OutboxSize as Growth, ProcessLivenessCache as Holders,
-    RecordedStatus as Recorded,
-};
-
 /// How many events are read to count the backlog of lanes at different positions.
 const SAMPLE_EVENTS: i64 = 1_000;
 

@@ -15,10 +15,6 @@ pub use self::problem::{CounterKind, LedgerProblem, VerifyProblem};
 use crate::snapshot::{VerifiableSnapshot, VersionedEvent};
 use crate::{Store, StoreError};
 
-// Names from earlier releases.
-#[doc(no_inline)]
-pub use self::{CounterKind as Book, VerifyProblem as Problem, VerifyReport as Verified};
-
 /// At most this many problems of one kind are listed.
 #[doc(hidden)]
 pub const LISTED_PROBLEMS_MAX: u16 = 100;

@@ -16,10 +16,6 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 pub use litepost_torture::disk::{DiskFault, DiskFaultKind};
 use litepost_torture::disk::{DiskFaultCounter, DiskObserver, DiskOperation};
 
-// Names from earlier releases.
-#[doc(no_inline)]
-pub use self::{DiskFault as Failure, DiskFaultKind as Refusal};
-
 /// What was asked of the disk, in order; and what the test says in between.
 #[derive(Clone, Debug)]
 pub enum Op {

@@ -16,13 +16,6 @@ pub use file_controlled::{DiskFaultCounter, obey};
 #[cfg(feature = "disk")]
 pub use vfs::{DiskObserver, DiskOperation, install};
 
-// Names from earlier releases.
-#[doc(no_inline)]
-pub use self::{DiskFault as Failure, DiskFaultKind as Refusal};
-#[cfg(feature = "disk")]
-#[doc(no_inline)]
-pub use self::{DiskFaultCounter as Counter, DiskObserver as Watcher, DiskOperation as Ask};
-
 /// The operation that a disk fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]

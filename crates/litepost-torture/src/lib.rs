@@ -36,16 +36,6 @@ pub use soak::{SoakReport, SoakSample, soak};
 #[doc(hidden)]
 pub use {plan::SeededRng, shrink::shortest_list};
 
-// Names from earlier releases.
-#[doc(hidden)]
-pub use self::SeededRng as Chance;
-#[doc(no_inline)]
-pub use self::{
-    FaultAction as Deed, FaultTargets as Reach, NetworkFaultCounts as Troubles, PostgresTarget as Postgres,
-    ProducerRate as Pace, RemoteDestination as Link, ScheduledFault as Fault, SoakReport as Soaked,
-    SoakSample as Sample, TorturePlan as Plan, TortureReport as Verdict, TortureSetup as Setup,
-};
-
 /// Why a run could not be carried out; not that it found something.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]

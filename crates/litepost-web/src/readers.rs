@@ -14,10 +14,6 @@ use std::time::Duration;
 
 use litepost::platform::{FileId, file_id};
 
-// Names from earlier releases.
-#[doc(no_inline)]
-pub use self::ReaderProcess as Reader;
-
 /// Looks while watching.
 const LOOKS: u32 = 20;
 /// The bytes of the readers' locks.

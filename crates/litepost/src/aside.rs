@@ -16,11 +16,7 @@ use rusqlite::Connection;
 pub(crate) use self::state::SqliteState;
 use crate::cached::CachedStatements as _;
 use crate::error::{ErrorContext as _, StoreError};
-use crate::locate::DestinationFilter;
-
-// Names from earlier releases.
-#[doc(no_inline)]
-pub use self::PredecessorDestination as Predecessor;
+use litepost_store::lanes::DestinationFilter;
 
 const DOING: &str = "reading set-aside events";
 

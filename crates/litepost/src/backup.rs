@@ -9,6 +9,7 @@ mod partial;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use crate::SqliteStore;
 use litepost_store::meta;
 use rusqlite::backup::{Backup, StepResult};
 use rusqlite::{Connection, OpenFlags};
@@ -23,12 +24,8 @@ use crate::incarnation;
 use crate::integrity::{self, IntegrityCheckMode};
 use crate::location::{beside, directory};
 use crate::log::meta;
-use crate::operate::{AuditAttribution, EpochChangeReport, Operator};
+use litepost_store::operations::{AuditAttribution, EpochChangeReport, Operator};
 use crate::{platform, schema};
-
-// Names from earlier releases.
-#[doc(no_inline)]
-pub use self::BackupReport as Saved;
 
 /// What a backup holds.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -94,13 +91,15 @@ pub fn restore(
         }
         drop(copied);
         // Whoever owned a lane delivers from the original: there is nobody to wait for.
-        let mut operator = Operator::open(&part, who)?.force(true).patience(Duration::ZERO);
+        let mut operator = Operator::open(&SqliteStore::new(&part), who)?.force(true).patience(Duration::ZERO);
         let mut done = operator.adopt()?;
         // Numbers of an incarnation that is replaced must not come again.
         while replaced.epoch.is_some_and(|last| done.epoch <= last) {
             done = operator.adopt()?;
         }
-        let told = describe_backup(operator.connection(), &part, to)?;
+        let head = operator.read(litepost_store::operations::head)?.0;
+        let bytes = std::fs::metadata(&part).map_or(0, |metadata| metadata.len());
+        let told = BackupReport { file: to.to_owned(), bytes, epoch: done.epoch, head };
         drop(operator);
         if replaced.in_place {
             write_over(&part, to)?;

@@ -17,10 +17,6 @@ use crate::{busy, clock};
 #[doc(hidden)]
 pub use crate::busy::on_busy_timeout;
 
-// Names from earlier releases.
-#[doc(no_inline)]
-pub use self::{AccessMode as Access, ConnectionOptions as Options};
-
 /// What the connection may do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AccessMode {

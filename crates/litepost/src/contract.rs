@@ -10,10 +10,6 @@ use litepost_core::{Millis, Seq};
 use crate::enqueue_error::EnqueueError;
 use crate::event::{AggregateVersion, NewEvent, NewPayload};
 
-// Names from earlier releases.
-#[doc(no_inline)]
-pub use self::{InsertValue as Bind, OutboxInsert as Row};
-
 /// The INSERT. Twelve values, in the order of [`OutboxInsert::binds`].
 ///
 /// The table is qualified with `main.`, because a temporary table of the application could shadow the bare name.

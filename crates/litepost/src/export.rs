@@ -14,10 +14,6 @@ use crate::error::{ErrorContext as _, StoreError};
 use crate::stored::{deliver_after, key};
 use crate::value::from_sqlite;
 
-// Names from earlier releases.
-#[doc(no_inline)]
-pub use self::OutboxExport as Export;
-
 const DOING: &str = "moving the outbox";
 
 /// Internal events pass, so that replication's triggers never fail a write. The pauses stop a relay that is still running.

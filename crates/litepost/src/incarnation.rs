@@ -2,7 +2,7 @@
 //!
 //! A file stores a mark of its inode and its creation time. `cp`, a restored backup and a copied volume change those; a
 //! rename does not. The relay checks the mark when it opens a file, as do verification and operator commands. Invariant:
-//! the first relay marks a file, and after that only an operator does, see [`crate::operate::Operator::adopt`].
+//! the first relay marks a file, and after that only an operator does, see [`litepost_store::operations::Operator::adopt`].
 
 use std::path::Path;
 
@@ -12,10 +12,6 @@ use serde::Serialize;
 use sha2::{Digest as _, Sha256};
 
 use crate::error::{ErrorContext as _, StoreError};
-
-// Names from earlier releases.
-#[doc(no_inline)]
-pub use self::CopyStatus as Marked;
 
 /// The result of comparing a file with its stored mark.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]

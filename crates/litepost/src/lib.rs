@@ -33,8 +33,6 @@ mod cancelled;
 #[cfg(feature = "rusqlite")]
 pub mod connection;
 #[cfg(feature = "rusqlite")]
-pub mod dead;
-#[cfg(feature = "rusqlite")]
 mod digest;
 #[cfg(feature = "rusqlite")]
 mod durable;
@@ -54,11 +52,7 @@ pub mod lanes;
 #[cfg(feature = "rusqlite")]
 pub mod limits;
 #[cfg(feature = "rusqlite")]
-pub mod locate;
-#[cfg(feature = "rusqlite")]
 pub mod log;
-#[cfg(feature = "rusqlite")]
-pub mod operate;
 #[cfg(feature = "rusqlite")]
 mod outbox;
 #[cfg(feature = "rusqlite")]
@@ -74,13 +68,9 @@ pub mod process;
 #[cfg(feature = "rusqlite")]
 mod reserve;
 #[cfg(feature = "rusqlite")]
-pub mod search;
-#[cfg(feature = "rusqlite")]
 mod snapshot;
 #[cfg(feature = "rusqlite")]
 pub mod sqloutbox;
-#[cfg(feature = "rusqlite")]
-pub mod status;
 #[cfg(feature = "rusqlite")]
 mod store;
 #[cfg(feature = "rusqlite")]
@@ -117,8 +107,3 @@ pub mod wal_sharing;
 pub mod write_lock;
 #[cfg(feature = "rusqlite")]
 pub use verify::{CounterKind, LedgerProblem, VerifyProblem, VerifyReport, verify, verify_file};
-
-// Names from earlier releases.
-#[cfg(feature = "rusqlite")]
-#[doc(no_inline)]
-pub use self::{CounterKind as Book, PendingEnqueue as Pending, VerifyProblem as Problem, VerifyReport as Verified};

@@ -8,10 +8,6 @@ use std::path::{Path, PathBuf};
 
 pub use pattern::{PathPattern, is_pattern, real};
 
-// Names from earlier releases.
-#[doc(no_inline)]
-pub use self::PathPattern as Pattern;
-
 const ACCEPTED_FORMS_HINT: &str = "use a file path, sqlite:///relative.db or sqlite:////absolute.db";
 const IN_MEMORY_ERROR: &str = "an in-memory database (:memory:) cannot be shared between processes; use a file";
 

@@ -34,10 +34,6 @@ macro_rules! only_for {
 }
 pub(crate) use only_for;
 
-// Names from earlier releases.
-#[doc(hidden)]
-pub use self::WalSyncer as Durable;
-
 const DOING: &str = "reading the log";
 
 const READ_ASIDE: &str = concat!("SELECT ", columns!(), " FROM main.litepost_aside WHERE seq > ?1 ORDER BY seq");
@@ -324,7 +320,7 @@ fn read_each(connection: &Connection, seqs: &[Seq]) -> Result<Arc<LogChunk>, Sto
 }
 
 /// The newest position; [`Seq::ZERO`] when the log is empty.
-pub(crate) fn newest(connection: &Connection) -> Result<Seq, StoreError> {
+pub fn newest(connection: &Connection) -> Result<Seq, StoreError> {
     connection
         .query_row("SELECT coalesce(max(seq), 0) FROM main.litepost_outbox", [], |row| row.get(0).map(Seq))
         .doing("reading the newest position")

@@ -15,14 +15,15 @@ use rusqlite::Connection;
 use rusqlite::trace::{TraceEvent, TraceEventCodes};
 
 use crate::connection::{AccessMode, ConnectionOptions};
-use crate::dead::{self, DeadFilter};
+use litepost_store::dead::DeadFilter;
 use crate::lanes::receipts::ReceiptPlan;
 use crate::lanes::{CheckpointMode, LaneStore, LeaseClaim, LeaseResponse, RetentionPolicy, StartPosition};
 use crate::log::LogReader;
 use crate::log::scan::LogScanner;
-use crate::operate::{AuditAttribution, OperationScope, Operator, RewindTo};
+use litepost_store::operations::{AuditAttribution, OperationScope, Operator, RewindTo};
 use crate::snapshot::SqliteSnapshot;
-use crate::{NewEvent, enqueue, schema, status};
+use crate::{NewEvent, enqueue, schema, SqliteStore};
+use litepost_store::status;
 
 const D: &str = "shop.audit";
 
@@ -222,12 +223,12 @@ fn what_an_operator_asks_for_searches() {
         store.register(D, 1, StartPosition::Earliest).unwrap();
         deliver(&mut store);
         let statements = ran(|| {
-            status::read(&place.path, Millis(5)).unwrap();
-            let mut operator = Operator::open(&place.path, AuditAttribution::default()).unwrap();
+            let mut operator = Operator::open(&SqliteStore::new(&place.path), AuditAttribution::default()).unwrap();
+            operator.read(|snapshot| status::read(snapshot, Millis(5))).unwrap();
             operator.pause(D, &OperationScope::Key("k".into())).unwrap();
             operator.skip(D, &[Seq(95)]).unwrap();
             let of_one = DeadFilter { destination: Some(D.into()), ..DeadFilter::default() };
-            assert_eq!(dead::list(operator.connection(), &of_one).unwrap().len(), 1);
+            assert_eq!(operator.read(|snapshot| snapshot.dead_letters(&of_one)).unwrap().len(), 1);
             assert_eq!(operator.replay(&of_one).unwrap().len(), 1);
             operator.rewind(D, RewindTo::Seq(Seq(91))).unwrap();
         });

@@ -30,11 +30,6 @@ pub use state::{
     set_max_pending, version,
 };
 
-// Names from earlier releases.
-#[cfg(feature = "rusqlite")]
-#[doc(no_inline)]
-pub use self::{MigrationReport as Migrated, RepairLoss as Loss, RepairReport as Repair};
-
 /// The schema version that `migrate` produces. Files of older versions can be used without it.
 pub const VERSION: u32 = 3;
 

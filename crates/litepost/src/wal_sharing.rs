@@ -39,10 +39,6 @@ use crate::platform::{FileId, file_id};
 use crate::vfs::SqliteDescriptor;
 use crate::{clock, durable};
 
-// Names from earlier releases.
-#[doc(no_inline)]
-pub use self::WalConflictWatch as Watch;
-
 /// Marks the refusal in a `rusqlite::Error`. SQLite itself does not use this code.
 pub(crate) const REFUSED: i32 = ffi::SQLITE_CANTOPEN_DIRTYWAL;
 /// What to do about a conflict, or about a database that is mounted alone.

@@ -127,9 +127,6 @@ fn take_lock(connection: &Connection) -> rusqlite::Result<Transaction<'_>> {
     result.unwrap_or_else(|| Transaction::new_unchecked(connection, TransactionBehavior::Immediate))
 }
 
-// The name in release 0.1.1.
-pub use begin as begin_between_readers;
-
 /// Whether a write to the WAL could fail another connection's transaction now.
 pub(crate) fn would_fail_a_reader(connection: &Connection) -> rusqlite::Result<bool> {
     Ok(is_wal(connection)? && vfs::has_current_reader(connection))

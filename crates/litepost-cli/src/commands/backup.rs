@@ -5,7 +5,7 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use litepost::operate::AuditAttribution;
+use litepost_store::operations::AuditAttribution;
 
 use crate::failure::CommandError;
 use crate::output::{self, BufferedStdout};

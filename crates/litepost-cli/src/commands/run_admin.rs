@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
-use litepost::locate::DestinationFilter;
+use litepost_store::lanes::DestinationFilter;
 use litepost_relay::config::{Config, parse_duration};
 use litepost_relay::relay::{DestinationConfig, RelayConfig, SourceConfig};
 use litepost_store::health::DEFAULT_FRESHNESS_MS;

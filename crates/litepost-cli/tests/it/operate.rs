@@ -228,8 +228,11 @@ fn a_copied_file_is_told_wherever_somebody_looks() {
     let status = place.good(&["status"]);
     assert!(status.contains("copied.db is a copy of another outbox, so delivery is stopped"), "{status}");
     assert!(place.litepost(&["doctor"]).stdout.contains("a copy of another outbox, so delivery is stopped"));
-    let read = litepost::status::read(place.path("copied.db"), litepost_core::Millis(0)).unwrap();
-    assert!(read.copied && !litepost::status::read(place.path("shop.db"), litepost_core::Millis(0)).unwrap().copied);
+    let is_copied = |name| {
+        let connection = rusqlite::Connection::open(place.path(name)).unwrap();
+        litepost::SqliteStore::read_through(&connection, |snapshot| Ok(snapshot.is_copy())).unwrap()
+    };
+    assert!(is_copied("copied.db") && !is_copied("shop.db"));
 }
 
 /// Its rows and its ledger are those of an hour ago.

@@ -49,13 +49,3 @@ pub(crate) use self::pruned::adapt_stop_to_pruning;
 pub use self::records::{LoadedRecords, RecordRange, TransactionRecord};
 pub use self::restored::lost;
 pub use self::stored::{LedgerEventRow, RetriedEvent, STAMP_SEQ, integer, text};
-
-// Names from earlier releases.
-#[doc(no_inline)]
-pub use self::{
-    LaneLedgerRow as Row, LeasedLane as Lane, LedgerChange as Change, LedgerCleanup as Cleanup,
-    LedgerConflict as Conflict, LedgerEventRow as Entry, LedgerGap as Gap, LedgerMark as Mark,
-    LedgerProgress as Progress, LoadedRecords as Records, LogEvidence as Log, OutboxEvidence as Outbox,
-    RecordRange as Wanted, RecoveryVerdict as Verdict, RetriedEvent as Retried, StrayLedgerEvent as Stray,
-    TransactionRecord as Record, VerdictScope as Scope,
-};

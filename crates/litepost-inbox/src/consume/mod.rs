@@ -84,10 +84,3 @@ pub use rabbitmq::RabbitMq;
 pub use redis_streams::{RedisStreams, RedisStreamsOptions};
 pub use run::{Consumer, ConsumerSummary};
 pub use source::MessageSource;
-
-// Names from earlier releases.
-#[doc(no_inline)]
-pub use self::{
-    AttemptsTable as Attempts, ConsumerSummary as Summary, DatabaseFuture as Promise, FailurePolicy as Policy,
-    MessageSource as Source,
-};

@@ -17,10 +17,6 @@ use super::values::{
 };
 use super::words::{Dedupe, StartSetting};
 
-// Names from earlier releases.
-#[doc(no_inline)]
-pub use self::{ConfiguredValue as Given, DeliveryKeys as Delivery, KeyScope as Scope};
-
 /// A value with its key and its position in the file.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ConfiguredValue<T> {

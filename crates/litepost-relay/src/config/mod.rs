@@ -80,16 +80,6 @@ pub use values::{InjectOutboxSeq, parse_duration};
 pub use variables::VariableSources;
 pub use words::{Dedupe, StartSetting};
 
-// Names from earlier releases.
-#[doc(hidden)]
-pub use self::SuccessionPolicy as Succession;
-#[doc(no_inline)]
-pub use self::{
-    AdminConfig as Admin, AdminToken as Token, AppOutbox as Outbox, BatchingPolicy as Pace, ConfigProblem as Problem,
-    ConfigSource as Source, ConfiguredReplica as Replica, ConfiguredTable as Table, DeliveryPolicy as Policy,
-    ListenAddress as Address, LoadPurpose as Purpose, StartSetting as Start, VariableSources as Variables,
-};
-
 #[cfg(test)]
 mod inheritance;
 #[cfg(test)]

@@ -116,7 +116,7 @@ pub async fn rename(
     }
 
     // Unless the receiver keeps its state, the outbox forgets which positions it has confirmed. Brokers keep theirs
-    // under the destination's first name; see `litepost::operate::state_name`.
+    // under the destination's first name; see `StateRead::state_name`.
     let is_sql_database = to.kind.statements;
     let keeps_state = has_ledger || !is_sql_database;
     Ok(operator.finish_rename(from, &to.name, keeps_state)?)

@@ -16,7 +16,7 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use litepost::StoreError;
 
-use litepost::locate::DestinationFilter;
+use litepost_store::lanes::DestinationFilter;
 use litepost_core::{Event, OrderingGroup, Outcome, Rejection, RetryHint, Seq, StopReason, Unavailable};
 use litepost_store::earlier;
 

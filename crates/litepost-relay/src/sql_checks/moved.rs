@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use litepost::StoreError;
-use litepost::locate::DestinationFilter;
+use litepost_store::lanes::DestinationFilter;
 use litepost_core::{Event, Rejection, Seq, Unavailable, UnavailableKind};
 use litepost_store::clock;
 use litepost_store::ledger::LaneHistory;

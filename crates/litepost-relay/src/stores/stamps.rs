@@ -7,10 +7,6 @@ use litepost::ownership::wal_files;
 use litepost::platform::{FileId, file_id};
 use litepost_core::Millis;
 
-// Names from earlier releases.
-#[doc(no_inline)]
-pub use self::FileStamps as Stamps;
-
 /// A commit can become visible this long after its last write, and a modification time can be as coarse.
 const SETTLED_AFTER: Duration = Duration::from_secs(2);
 

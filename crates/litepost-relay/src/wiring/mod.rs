@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use litepost::limits::ByteLimit;
-use litepost::locate::DestinationFilter;
+use litepost_store::lanes::DestinationFilter;
 use litepost_core::{BreakerPolicy, LaneAssignment, PipelineConfig, TopicFilter};
 use litepost_engine::extra::ExtraSettings;
 use litepost_replicate::changes::CaptureDeclaration;

@@ -3,10 +3,11 @@
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 
+use litepost::SqliteStore;
 use futures_util::future::BoxFuture;
 use litepost::connection::{self, AccessMode};
 use litepost::incarnation;
-use litepost::operate::{AuditAttribution, EpochChangeReport, Operator};
+use litepost_store::operations::{AuditAttribution, EpochChangeReport, Operator};
 use litepost_core::{Outcome, Seq, Unavailable};
 use litepost_relay::config::{Config, LoadPurpose};
 use litepost_relay::relay::{DrainOutcome, Relay, RunReport};
@@ -34,7 +35,7 @@ pub(crate) fn restore(desk: &mut Desk, name: &str) {
 }
 
 pub(crate) fn operator(path: &Path, dry_run: bool) -> Operator {
-    Operator::open(path, AuditAttribution { actor: "test".into(), reason: Some("a drill".into()) })
+    Operator::open(&SqliteStore::new(path), AuditAttribution { actor: "test".into(), reason: Some("a drill".into()) })
         .unwrap()
         .dry_run(dry_run)
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use litepost::lanes::FormerAssignment;
-use litepost::operate::RewindTo;
+use litepost_store::operations::RewindTo;
 use litepost_core::pipeline::DeliveryOrder;
 use litepost_core::{Event, EventRef, Lane, LogChunk, Ordering, Outcome, Seq, UnavailableKind};
 use litepost_relay::config::{Config, LoadPurpose};

@@ -27,7 +27,6 @@ mod priority;
 mod random;
 #[cfg(all(feature = "mysql", feature = "postgres"))]
 mod refused;
-mod released_names;
 mod schedule;
 mod sqld;
 mod sqlite_sink;

@@ -104,7 +104,7 @@ async fn a_change_is_postponed_while_a_line_waits_and_made_when_it_is_through() 
     gate.configure(&desk, "");
     desk.event("orders", "k", "1");
     desk.drain_everything().await;
-    let scope = litepost::operate::OperationScope::Key("k".into());
+    let scope = litepost_store::operations::OperationScope::Key("k".into());
     crate::operate::operator(&desk.path("shop.db")).pause("shop.hook", &scope).unwrap();
     desk.event("orders", "k", "2");
     desk.drain().await;

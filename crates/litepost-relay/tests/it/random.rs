@@ -6,10 +6,11 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, sync_channel};
 use std::time::Duration;
 
+use litepost::SqliteStore;
 use litepost::StoreError;
 use litepost::connection::{AccessMode, ConnectionOptions};
-use litepost::dead::{self, DeadFilter};
-use litepost::operate::{OperationScope, Operator};
+use litepost_store::dead::{self, DeadFilter};
+use litepost_store::operations::{OperationScope, Operator};
 use litepost::{NewEvent, enqueue};
 use litepost_core::{BindValue, Seq};
 use rusqlite::Connection;
@@ -59,7 +60,7 @@ fn produce(path: &Path, turns: Receiver<()>) -> i64 {
 fn deed(operator: &mut Operator, dice: &mut Dice) -> Result<(), StoreError> {
     let destination = if dice.below(3) == 0 { AUDIT } else { COPY };
     let key = dice.below(KEYS).to_string();
-    let head = litepost::operate::head(operator.connection())?;
+    let head = operator.read(litepost_store::operations::head)?;
     let recent = |dice: &mut Dice| Seq((head.0 - dice.below(60)).max(1));
     let of_key = DeadFilter { destination: Some(COPY.into()), key: Some(key.clone()), ..DeadFilter::default() };
     match dice.below(10) {
@@ -79,7 +80,7 @@ fn deed(operator: &mut Operator, dice: &mut Dice) -> Result<(), StoreError> {
 /// Lets everything flow and waits until nothing more moves.
 fn settle(operator: &mut Operator, path: &Path) {
     for destination in [AUDIT, COPY] {
-        for pause in litepost::operate::pauses(operator.connection()).unwrap() {
+        for pause in operator.read(|snapshot| snapshot.pauses()).unwrap() {
             let scope = match pause.kind.as_str() {
                 "topic" => OperationScope::Topic(pause.name),
                 "key" => OperationScope::Key(pause.name),
@@ -141,9 +142,9 @@ impl Desk {
     fn letters(&self, destination: &str) -> (BTreeSet<i64>, BTreeSet<i64>) {
         let filter = DeadFilter { destination: Some(destination.into()), ..DeadFilter::default() };
         let (mut all, mut appended) = (BTreeSet::new(), BTreeSet::new());
-        for letter in dead::list(&self.outbox, &filter).unwrap() {
-            let whole = dead::show(&self.outbox, letter.dead_id).unwrap().unwrap();
-            let rusqlite::types::Value::Text(payload) = whole.payload else { panic!("no text") };
+        for letter in SqliteStore::read_through(&self.outbox, |snapshot| snapshot.dead_letters(&filter)).unwrap() {
+            let whole = SqliteStore::read_through(&self.outbox, |snapshot| dead::show(snapshot, letter.dead_id)).unwrap().unwrap();
+            let litepost_store::StoredValue::Text(payload) = whole.payload else { panic!("no text") };
             let n = number_of(&payload);
             all.insert(n);
             if letter.replayed_as.is_some_and(|seq| seq != letter.seq) {

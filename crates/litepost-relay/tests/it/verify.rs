@@ -44,10 +44,10 @@ async fn the_books_are_kept_by_topic_through_pruning_replays_rewinds_and_changes
     assert_eq!(desk.number("SELECT sum(events) FROM litepost_pruned"), 115);
     desk.verify();
     let mut operator = crate::operate::operator(&desk.path("shop.db"));
-    let two = litepost::dead::DeadFilter { ids: vec![1, 2], ..litepost::dead::DeadFilter::default() };
+    let two = litepost_store::dead::DeadFilter { ids: vec![1, 2], ..litepost_store::dead::DeadFilter::default() };
     operator.replay(&two).unwrap();
-    operator.purge(&litepost::dead::DeadFilter::default(), -1).unwrap();
-    operator.rewind("shop.audit", litepost::operate::RewindTo::Seq(Seq(118))).unwrap();
+    operator.purge(&litepost_store::dead::DeadFilter::default(), -1).unwrap();
+    operator.rewind("shop.audit", litepost_store::operations::RewindTo::Seq(Seq(118))).unwrap();
     desk.verify();
     configure(&desk, "retain_rows = 5\nlanes = 3\npriority = [\"orders\"]");
     desk.drain().await;

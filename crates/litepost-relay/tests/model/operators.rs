@@ -140,7 +140,7 @@ fn lose_database(world: &mut World<'_>, slot: usize, reapplies: bool) {
     };
     // Only the events that were confirmed in this epoch and under the current filter, are applied again.
     let is_exact = !world.oracle.has_new_epoch && !world.oracle.by_topic.contains(&slot);
-    let reapply = |loss: litepost::operate::DestinationLoss| {
+    let reapply = |loss: litepost_store::operations::DestinationLoss| {
         loss.is_empty() || unless_refused(operator(world).reapply_lost(&name, &loss, None)).is_some()
     };
     let is_reapplied = reapplies && loss.is_some_and(reapply);

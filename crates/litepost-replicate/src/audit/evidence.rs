@@ -36,7 +36,7 @@ impl AuditMarks {
         let schema_order = SchemaObjectOrder::read(connection)?;
         let has_captured_tables = !schema_order.newest_change_triggers.is_empty();
         let has_log = has_captured_tables && connection.table_exists(Some("main"), "litepost_outbox")?;
-        let head = if has_log { litepost::operate::head(connection)?.0 } else { 0 };
+        let head = if has_log { litepost::log::newest(connection)?.0 } else { 0 };
 
         // Without the gap in the rowids before it, the seal has been renumbered by VACUUM or recreated.
         let intact_seal_rowid = schema_order.seal_rowid.filter(|_| schema_order.has_gap_before_seal);

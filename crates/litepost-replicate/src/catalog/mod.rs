@@ -17,10 +17,6 @@ pub(crate) use select::column_name_in_path;
 pub use select::{select, select_existing};
 use tokens::{DdlTokenKind, Token};
 
-// Names from earlier releases.
-#[doc(no_inline)]
-pub use self::SkippedTable as Skipped;
-
 /// The application's tables, sorted by name. Views and the tables of SQLite and litepost are left out.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Catalog {

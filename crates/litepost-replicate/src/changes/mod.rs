@@ -17,13 +17,6 @@ use crate::{Error, catalog};
 use plan::CapturePlan;
 pub(crate) use triggers::table_id_of_trigger;
 
-// Names from earlier releases.
-#[doc(no_inline)]
-pub use self::{
-    CaptureDeclaration as Declaration, CaptureReport as Report, ChangeFormat as Format, DeclaredTable as Captured,
-    IncompleteReason as Lack, SchemaFollower as Follower,
-};
-
 /// The tables that one app captures in a database.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CaptureDeclaration {

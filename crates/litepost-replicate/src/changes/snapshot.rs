@@ -16,10 +16,6 @@ use crate::audit::schema_version;
 use crate::catalog::{self, column_text, query_rows, quote};
 use crate::table::Table;
 
-// Names from earlier releases.
-#[doc(no_inline)]
-pub use self::SnapshotStepOutcome as Step;
-
 /// The most that one transaction appends, which bounds the time for which it holds the write lock.
 const MAX_CHUNK_ROWS: i64 = 500;
 const MAX_CHUNK_BYTES: i64 = 1 << 20;
@@ -102,7 +98,7 @@ pub fn request(connection: &mut Connection, name: &str) -> Result<(), Error> {
         });
     };
 
-    let head_seq = litepost::operate::head(&transaction)?.0;
+    let head_seq = litepost::log::newest(&transaction)?.0;
     schedule_snapshot(&transaction, table, fingerprint, Some(head_seq))?;
     Ok(transaction.commit()?)
 }
@@ -115,7 +111,7 @@ pub fn unfinished(connection: &Connection) -> Result<Vec<String>, Error> {
 /// Schedules a snapshot of a table, in the transaction that creates its triggers.
 pub(super) fn start(connection: &Connection, table: &Table, fingerprint: String) -> Result<(), Error> {
     // The table may have been captured before, unless the outbox is new.
-    let since_seq = Some(litepost::operate::head(connection)?.0).filter(|head| *head > 0);
+    let since_seq = Some(litepost::log::newest(connection)?.0).filter(|head| *head > 0);
     schedule_snapshot(connection, table, fingerprint, since_seq)
 }
 

@@ -49,14 +49,6 @@ pub(crate) use self::value::NumberUnit;
 use crate::table::{RowKey, SourceRow};
 use crate::{Error, TimeZones};
 
-// Names from earlier releases.
-#[doc(no_inline)]
-pub use self::{
-    CompatibilityProblem as Problem, CutoverReport as Cutover, MigrationHistory as History, ReplicaOwner as Owner,
-    ReplicaPosition as Position, ReplicaSchema as Schema, ReplicaTarget as Target, RowDifference as Difference,
-    TargetAddress as Address, TargetPlan as Plan,
-};
-
 /// Whose replica a target holds.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReplicaOwner {

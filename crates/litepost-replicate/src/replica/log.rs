@@ -47,7 +47,7 @@ pub(super) fn commit_marker(connection: &Connection) -> Result<i64, Error> {
 
 /// The newest position.
 pub(super) fn head(connection: &Connection) -> Result<i64, Error> {
-    Ok(litepost::operate::head(connection)?.0)
+    Ok(litepost::log::newest(connection)?.0)
 }
 
 /// The position of replication's newest event; 0 if there is none.

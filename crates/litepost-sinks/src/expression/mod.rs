@@ -20,10 +20,6 @@ pub(crate) use self::evaluator::ExpressionEvaluator;
 pub use self::query::EventExpression;
 use crate::sink::SinkFactory;
 
-// Names from earlier releases.
-#[doc(no_inline)]
-pub use self::EventExpression as Query;
-
 /// Makes the relay apply `condition` and `body` to the events for `factory`.
 pub fn attach(
     factory: Arc<dyn SinkFactory>,

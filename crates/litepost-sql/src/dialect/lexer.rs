@@ -4,10 +4,6 @@
 
 use super::{Dialect, DialectError, MySqlModes};
 
-// Names from earlier releases.
-#[doc(no_inline)]
-pub use self::TokenKind as Kind;
-
 /// The lexical class of a token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TokenKind {

@@ -39,17 +39,6 @@ pub use translate::{ArgumentShape, TranslatedStatement, translate, translate_wit
 pub use writes::{StatementWrites, StoredParameter, TableRef};
 pub use written_row::written_row;
 
-// Names from earlier releases.
-#[doc(no_inline)]
-pub use self::{
-    ArgumentShape as Arguments, AssignedParameters as Assigned, ColumnRef as Column, InjectionResult as Injected,
-    StatementWrites as Writes, StoredParameter as Store, TableRef as Table, TranslatedStatement as Translated,
-    TypeClass as Class,
-};
-#[cfg(feature = "postgres")]
-#[doc(no_inline)]
-pub use self::{StatementKind as Verb, StatementOutline as Outline};
-
 /// A database's way with SQL text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Dialect {

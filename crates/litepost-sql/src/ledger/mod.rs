@@ -17,10 +17,6 @@ pub use self::state::{LedgerClaim, LedgerState};
 pub use self::statements::{LedgerStatements, whole};
 use crate::dialect::{ArgumentShape, Dialect, translate};
 
-// Names from earlier releases.
-#[doc(no_inline)]
-pub use self::{LedgerClaim as Claim, LedgerState as State, LedgerStatement as Guard, LedgerStatements as Statements};
-
 /// The ledger's tables.
 pub const TABLES: [&str; 2] = ["litepost_ledger", "litepost_ledger_event"];
 

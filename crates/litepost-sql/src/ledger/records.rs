@@ -14,10 +14,6 @@ use super::statements::{DESTINATION_KEY_LEN, GENERATION_KEY_LEN, LANE_FILTER, LA
 use super::{LedgerStatement, integer, once as build_statement};
 use crate::dialect::Dialect;
 
-// Names from earlier releases.
-#[doc(no_inline)]
-pub use self::{LedgerGauge as Gauge, RecordBounds as Kept, RecordQueries as Reading};
-
 /// Its name. Older Python packages keep Alembic from dropping tables with this prefix.
 pub const TABLE: &str = "litepost_relay_applied";
 

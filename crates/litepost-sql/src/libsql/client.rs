@@ -19,10 +19,6 @@ use super::wire::{
 };
 use super::{Database, address, errors};
 
-// Names from earlier releases.
-#[doc(no_inline)]
-pub use self::{HranaClient as Client, HranaHttpError as Refusal, HranaStream as Stream};
-
 /// Largest answer that is read, bytes.
 const ANSWER_MAX: usize = 64 << 20;
 /// Largest error body that is read, bytes.

@@ -8,14 +8,6 @@ use base64::engine::general_purpose::STANDARD_NO_PAD;
 use litepost_core::{BindValue, Rejection};
 use serde::{Deserialize, Serialize};
 
-// Names from earlier releases.
-#[doc(no_inline)]
-pub use self::{
-    BatchStep as Step, HranaError as Error, HranaValue as Wire, PipelineRequest as Pipeline,
-    PipelineResponse as Answer, StepCondition as Condition, StmtBatch as Batch, StreamRequest as Request,
-    StreamResponse as Response, StreamResult as Outcome,
-};
-
 /// The body of `POST /v2/pipeline`.
 #[derive(Debug, Serialize)]
 pub struct PipelineRequest<'a> {

@@ -27,10 +27,6 @@ pub use self::connect::OpenConnection;
 pub use self::outbox::PoolKey;
 use crate::time_limits::{TimeLimits, default_batch_ms, default_connect_ms};
 
-// Names from earlier releases.
-#[doc(no_inline)]
-pub use self::{OpenConnection as Connected, PoolKey as Sharing};
-
 const UNTRUSTED_WARNING: &str = "the connection is encrypted, but the server's certificate is not trusted";
 const TRUST_HINT: &str = "set sslmode=verify-full, with sslrootcert if the authority is private";
 

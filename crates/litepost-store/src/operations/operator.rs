@@ -169,11 +169,6 @@ impl Operator {
         self
     }
 
-    /// The operator's connection.
-    pub fn admin(&self) -> &dyn AdminConnection {
-        &*self.admin
-    }
-
     /// Runs `read` in one snapshot.
     pub fn read<T>(&self, read: impl FnOnce(&dyn Snapshot) -> Result<T, StoreError>) -> Result<T, StoreError> {
         read(&*self.admin.snapshot()?)

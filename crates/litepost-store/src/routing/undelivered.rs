@@ -14,10 +14,6 @@ use crate::lineage::state_name;
 use crate::meta;
 use crate::{Store, StoreError};
 
-// Names from earlier releases.
-#[doc(no_inline)]
-pub use self::UndeliveredReason as Undelivered;
-
 /// The positions that share one setting for purged events, which bounds its size.
 const POSITIONS_PER_SETTING: i64 = 1_024;
 const NO_RANGE_LIMIT: usize = usize::MAX;

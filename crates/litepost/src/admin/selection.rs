@@ -9,7 +9,9 @@ use litepost_store::admin::SelectedDeadLetters;
 use rusqlite::Connection;
 
 use crate::cached::CachedStatements as _;
-use crate::dead::{self, DeadFilter};
+use litepost_store::dead::DeadFilter;
+use litepost_store::snapshot::DeadRead as _;
+use crate::snapshot::SqliteSnapshot;
 use crate::error::{ErrorContext as _, StoreError};
 
 const DOING: &str = "listing the selected dead letters in a temporary file";
@@ -37,7 +39,7 @@ pub(super) fn select_dead_letters(
     };
     let mut letter_count = 0;
     loop {
-        let letters = dead::list(connection, &page_filter)?;
+        let letters = SqliteSnapshot::begin(connection)?.dead_letters(&page_filter)?;
         let mut insert = temp_database.prepare_cached("INSERT INTO selected VALUES (?1, ?2, ?3)").doing(DOING)?;
         for letter in &letters {
             let rank = if filter.in_log_order { letter.seq.0 } else { letter.dead_id };

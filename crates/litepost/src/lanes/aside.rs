@@ -10,7 +10,7 @@ use litepost_store::routing::{self, ConfiguredDestination, FilterChangeOutcome, 
 use super::{AsideCleanupReport, LaneStore, Lease, StartPosition};
 use crate::aside::{self, SqliteState, keep};
 use crate::error::{ErrorContext as _, StoreError};
-use crate::locate::DestinationFilter;
+use litepost_store::lanes::DestinationFilter;
 
 /// Events that are set aside and inspected in one step.
 const MAX_EVENTS_PER_STEP: u32 = 500;
@@ -70,11 +70,6 @@ impl LaneStore {
         applied: &AppliedEvents,
     ) -> Result<(), StoreError> {
         LaneWrite::record_applied(self, lease, applied)
-    }
-
-    /// See [`crate::operate::state_name`].
-    pub fn state_name(&self, destination: &str) -> Result<String, StoreError> {
-        crate::operate::state_name(&self.connection, destination)
     }
 
     /// Sets how long unrouted events are kept, in milliseconds: 0 drops them, `None` keeps them for ever. Stored in the file.

@@ -50,15 +50,6 @@ pub(crate) use register::{decisions, former, split, split_of};
 pub(crate) use settle::{block, forget_line};
 pub use vacuum::VacuumReport;
 
-// Names from earlier releases.
-#[doc(no_inline)]
-pub use self::{
-    AsideCleanupReport as Tended, CheckpointMode as Mode, DependentEvent as Dependent, FormerAssignment as FormerSplit,
-    HandoverRequest as Wish, LaneAssignment as Split, LaneDemand as Demand, LeaseHeartbeat as Beat,
-    LeaseResponse as Acquire, PruneReport as Pruned, RetentionPolicy as Retention, SettlementOutcome as Settled,
-    StartPosition as Start, VacuumReport as Vacuumed,
-};
-
 /// What SQLite keeps of a file in memory unless told otherwise, KiB.
 const PAGES_KIB: usize = 2_000;
 

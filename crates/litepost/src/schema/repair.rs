@@ -13,7 +13,7 @@ use super::state::{self, APPLIED_BY, MAX_PENDING_TRIGGER, MigrationReport, Schem
 use super::{VERSION, definitions, record};
 use crate::admin::audit;
 use crate::error::{ErrorContext as _, StoreError};
-use crate::operate::AuditAttribution;
+use litepost_store::operations::AuditAttribution;
 
 pub(super) const DOING: &str = "repairing the schema";
 

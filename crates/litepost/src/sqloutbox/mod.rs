@@ -54,16 +54,6 @@ pub use survey::{NamespaceSurvey, SqloutboxSurvey, newest_waiting, survey, waiti
 use unconfirmed::UnconfirmedRows;
 pub use unconfirmed::{UNCONFIRMED_HEADER, column_key};
 
-// Names from earlier releases.
-#[doc(hidden)]
-pub use self::StuckSqloutboxRow as Stuck;
-#[doc(no_inline)]
-pub use self::{
-    BridgeStepReport as Step, ChainBreak as Finding, ChainBreakKind as FindingKind, ImportedReceipt as Imported,
-    NamespaceRoute as Route, NamespaceRouter as Routes, OperationContext as Deed, SqloutboxBridge as Bridge,
-    SqloutboxDeadLetter as OldDead, SqloutboxRowStatus as Sighting, SqloutboxSurvey as Survey,
-};
-
 const DOING: &str = "importing sqloutbox rows";
 /// A namespace that waits for an operator is looked at again after this time: the file may have been put right by hand.
 const LOOK_AGAIN: Duration = Duration::from_secs(30);

@@ -12,7 +12,7 @@ use super::rows::{DELETE_LETTER, DELETE_WAITING};
 use crate::admin::audit;
 use crate::cached::CachedStatements as _;
 use crate::error::{ErrorContext as _, StoreError};
-use crate::operate::AuditAttribution;
+use litepost_store::operations::AuditAttribution;
 use crate::schema::{self, SchemaState};
 
 /// As sqloutbox writes times.

@@ -8,7 +8,6 @@ use std::sync::LazyLock;
 use litepost::connection::{self, AccessMode};
 use litepost::lanes::{LaneStore, LeaseClaim, RetentionPolicy, StartPosition};
 use litepost::log::LogReader;
-use litepost::status;
 use litepost_core::{Millis, Seq};
 
 use crate::support::{file, open};
@@ -34,7 +33,7 @@ pub(crate) static WHOLE: LazyLock<Vec<u8>> = LazyLock::new(|| {
 
 /// Everything that a command or a relay does with a file. Errors are answers; only a panic is none.
 fn use_it(path: &Path) {
-    let _ = status::read(path, Millis(1));
+    let _ = crate::support::read_status(path, Millis(1));
     if let Ok(outbox) = connection::open(path, AccessMode::ReadOnly) {
         let _ = litepost::verify(&outbox);
     }

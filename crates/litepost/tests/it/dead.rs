@@ -1,10 +1,16 @@
 //! Dead letters by filter: each condition picks what it says, and all of them together.
 
-use litepost::dead::{DeadFilter, list};
-use litepost::operate::{AuditAttribution, Operator};
+use litepost::SqliteStore;
+use litepost_store::dead::{DeadFilter, DeadSummary};
+use litepost_store::StoredValue;
+use litepost_store::operations::{AuditAttribution, Operator};
 use litepost_core::Millis;
 
 use crate::support::{file, open};
+
+fn list(connection: &rusqlite::Connection, filter: &DeadFilter) -> Result<Vec<DeadSummary>, litepost::StoreError> {
+    SqliteStore::read_through(connection, |snapshot| snapshot.dead_letters(filter))
+}
 
 fn picked(filter: &DeadFilter, path: &std::path::Path) -> Vec<i64> {
     list(&open(path), filter).unwrap().iter().map(|letter| letter.dead_id).collect()
@@ -27,10 +33,10 @@ fn a_letter_that_is_no_utf8_is_listed_shown_and_discarded_like_any_other() {
     let letters = list(&app, &DeadFilter::default()).unwrap();
     assert_eq!((letters[0].key.as_deref(), letters[0].topic.as_str()), (Some("M\u{fffd}"), "t\u{fffd}"));
     assert_eq!((letters[1].key.as_deref(), letters.len()), (None, 2));
-    let whole = litepost::dead::show(&app, 1).unwrap().unwrap();
-    assert_eq!(whole.payload, rusqlite::types::Value::Blob(b"z\xff".to_vec()), "the bytes that it has");
+    let whole = SqliteStore::read_through(&app, |snapshot| litepost_store::dead::show(snapshot, 1)).unwrap().unwrap();
+    assert_eq!(whole.payload, StoredValue::Blob(b"z\xff".to_vec()), "the bytes that it has");
     let who = AuditAttribution { actor: "test".into(), reason: None };
-    assert_eq!(Operator::open(&file.path, who).unwrap().discard(&DeadFilter::default()).unwrap().len(), 2);
+    assert_eq!(Operator::open(&SqliteStore::new(&file.path), who).unwrap().discard(&DeadFilter::default()).unwrap().len(), 2);
 }
 
 #[test]
@@ -83,7 +89,7 @@ fn each_condition_picks_what_it_says() {
     // A deed takes the same letters that the list shows.
     let who = AuditAttribution { actor: "test".into(), reason: None };
     let discard = |dry_run: bool| -> Vec<i64> {
-        let mut operator = Operator::open(&file.path, who.clone()).unwrap().dry_run(dry_run);
+        let mut operator = Operator::open(&SqliteStore::new(&file.path), who.clone()).unwrap().dry_run(dry_run);
         operator.discard(&all).unwrap().iter().map(|letter| letter.dead_id).collect()
     };
     assert_eq!(discard(true), [1]);

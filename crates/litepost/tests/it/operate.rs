@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
+use litepost::SqliteStore;
 use litepost::StoreError;
-use litepost::dead::DeadFilter;
+use litepost_store::dead::DeadFilter;
 use litepost::lanes::{LaneAssignment, LaneStore, Lease, LeaseClaim, LeaseResponse, StartPosition};
-use litepost::operate::{AuditAttribution, CursorMove, NewBody, Operator};
+use litepost_store::operations::{AuditAttribution, CursorMove, NewBody, Operator};
 use litepost_core::pipeline::{BlockedGroup, BlockedState, DeadLetter, DeliveryCounters, Settlement};
 use litepost_core::{DeadReason, Millis, OrderingGroup, OrderingGroupKind, Seq, SeqRanges};
 use rusqlite::Connection;
@@ -33,7 +34,7 @@ impl Desk {
 
     fn operator(&self) -> Operator {
         let who = AuditAttribution { actor: "ann".into(), reason: Some("why".into()) };
-        Operator::open(&self.file.path, who).unwrap().patience(Duration::from_millis(40))
+        Operator::open(&SqliteStore::new(&self.file.path), who).unwrap().patience(Duration::from_millis(40))
     }
 
     fn acquire(&mut self, lane: u32, lease_ms: i64) -> Lease {
@@ -199,7 +200,7 @@ fn desk() -> Desk {
 #[test]
 fn an_edit_changes_what_it_names_and_nothing_else() {
     let body = |payload: Option<&str>, headers: Option<Option<&str>>| NewBody {
-        payload: payload.map(|text| Value::Text(text.to_owned())),
+        payload: payload.map(|text| litepost_store::StoredValue::Text(text.to_owned())),
         headers: headers.map(|headers| headers.map(str::to_owned)),
     };
     let with = r#"{"a":"b"}"#;

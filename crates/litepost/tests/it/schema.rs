@@ -311,7 +311,7 @@ fn the_applications_pragmas_stay_as_they_are() {
                 assert_eq!(chunk.events().len(), 20);
                 assert_eq!(chunk.events()[3].payload.as_str(), Some("{\"n\":3}"));
                 store.checkpoint(litepost::lanes::CheckpointMode::Truncate).unwrap();
-                litepost::status::read(&file.path, litepost_core::Millis(0)).unwrap();
+                crate::support::read_status(&file.path, litepost_core::Millis(0)).unwrap();
                 drop((store, log));
                 assert_eq!(read(&file.path), before, "{mode} {page} {encoding}");
             }
@@ -328,7 +328,7 @@ fn status_looks_without_touching() {
     drop(store);
     let before = std::fs::read(&file.path).unwrap();
     let at: i64 = open(&file.path).query_row("SELECT created_at FROM litepost_outbox", [], |r| r.get(0)).unwrap();
-    let status = litepost::status::read(&file.path, litepost_core::Millis(at + 1500)).unwrap();
+    let status = crate::support::read_status(&file.path, litepost_core::Millis(at + 1500)).unwrap();
     assert_eq!(std::fs::read(&file.path).unwrap(), before);
     let [one] = status.destinations.as_slice() else { panic!("{status:?}") };
     assert_eq!((one.destination.as_str(), one.pending, one.oldest_age_ms), ("shop.audit", 5, Some(1500)));

@@ -3,9 +3,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use litepost::SqliteStore;
 use litepost::StoreError;
 use litepost::lanes::{LaneAssignment, LaneStore, LeaseClaim, LeaseResponse, StartPosition};
-use litepost::operate::{AuditAttribution, Operator};
+use litepost_store::operations::{AuditAttribution, Operator};
 use litepost_core::pipeline::{BlockedGroup, BlockedState, Settlement};
 use litepost_core::{Event, Millis, Ordering, OrderingGroup, OrderingGroupKind, Seq, TopicFilter};
 use proptest::prelude::*;
@@ -145,7 +146,7 @@ fn waits(first: Seq, state: BlockedState) -> BlockedGroup {
 
 fn change(file: &File, to: &LaneAssignment) -> Result<(), StoreError> {
     let who = AuditAttribution { actor: "test".into(), reason: None };
-    Operator::open(&file.path, who).unwrap().change_lanes(D, to.clone()).map(drop)
+    Operator::open(&SqliteStore::new(&file.path), who).unwrap().change_lanes(D, to.clone()).map(drop)
 }
 
 #[test]

@@ -2,6 +2,10 @@
 
 use std::path::{Path, PathBuf};
 
+use litepost::{SqliteStore, StoreError};
+use litepost_core::Millis;
+use litepost_store::Store as _;
+use litepost_store::status::{self, FileStatus};
 use litepost::connection::{self, AccessMode};
 use litepost::{NewEvent, schema};
 use rusqlite::{Connection, TransactionBehavior};
@@ -53,4 +57,8 @@ pub(crate) fn count(path: &Path) -> i64 {
 /// Writes one database over another, in place, as SQLite's backup API does.
 pub(crate) fn write_over(from: &Connection, to: &mut Connection) {
     rusqlite::backup::Backup::new(from, to).unwrap().step(-1).unwrap();
+}
+
+pub(crate) fn read_status(path: &Path, now: Millis) -> Result<FileStatus, StoreError> {
+    status::read(&*SqliteStore::new(path).reader()?.snapshot()?, now)
 }

@@ -309,7 +309,7 @@ fn a_clock_that_jumps_reorders_nothing_and_writes_no_duplicate() {
     let mut store = litepost::lanes::LaneStore::open(&file.path).unwrap();
     store.register("shop.audit", 1, litepost::lanes::StartPosition::Earliest).unwrap();
     for at in [now, now - 400 * DAY, i64::MIN, i64::MAX] {
-        let status = litepost::status::read(&file.path, litepost_core::Millis(at)).unwrap();
+        let status = crate::support::read_status(&file.path, litepost_core::Millis(at)).unwrap();
         let age = status.destinations[0].oldest_age_ms;
         assert!(age.is_some_and(|age| age >= 0), "{at}: {age:?}");
     }

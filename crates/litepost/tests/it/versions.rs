@@ -1,7 +1,8 @@
 //! Versions of aggregates: assigned or checked by the INSERT, and taken once for good.
 
+use litepost::SqliteStore;
 use litepost::lanes::{LaneStore, LeaseClaim, LeaseResponse, RetentionPolicy, StartPosition};
-use litepost::operate::{AuditAttribution, Operator};
+use litepost_store::operations::{AuditAttribution, Operator};
 use litepost::{
     Durability, EnqueueError, Enqueued, GroupWriter, NewEvent, Outbox, VerifyProblem, enqueue, enqueue_many,
     verify_file,
@@ -269,8 +270,8 @@ fn a_replay_is_the_same_version_again_and_a_copy_remembers() {
     }
     write(&mut app, &NewEvent::new("orders", "{}")).unwrap();
     deliver_and_prune(&file, Some(2));
-    let mut operator = Operator::open(&file.path, AuditAttribution::default()).unwrap();
-    assert_eq!(operator.replay(&litepost::dead::DeadFilter::default()).unwrap().len(), 1);
+    let mut operator = Operator::open(&SqliteStore::new(&file.path), AuditAttribution::default()).unwrap();
+    assert_eq!(operator.replay(&litepost_store::dead::DeadFilter::default()).unwrap().len(), 1);
     assert_eq!(log(&app), [(4, None), (5, Some(2))]);
     assert_eq!(assigned(&mut app, &next("a")), 4, "the replay has not set it back");
     assert!(verify_file(&file.path).unwrap().is_healthy());

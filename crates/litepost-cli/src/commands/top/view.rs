@@ -200,7 +200,7 @@ fn last_line(screen: &ScreenState) -> Line<'static> {
 pub(super) mod tests {
     use std::time::Duration;
 
-    use litepost::operate::PauseRecord;
+    use litepost_store::operations::PauseRecord;
     use litepost_core::Millis;
     use litepost_store::health::HealthProblem;
     use litepost_store::status::OutboxSize;

@@ -3,7 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use litepost::operate::{AuditAttribution, Operator};
+use litepost::SqliteStore;
+use litepost_store::operations::{AuditAttribution, Operator};
 use litepost_core::pipeline::DeliveryOrder;
 use litepost_core::{Event, EventRef, Lane, LogChunk, Ordering, Outcome, Seq, UnavailableKind};
 use litepost_engine::sink::{Batch, LogPeek, Sink, SinkContext};
@@ -73,7 +74,7 @@ fn a_restored_source_is_refused_until_it_is_adopted() {
         pair.run(&format!("INSERT INTO t VALUES ({id}, 'new')"));
     }
     assert_eq!(rows(&pair.target(), "SELECT id FROM t"), ["1", "2", "3"]);
-    Operator::open(pair.path("app.db"), AuditAttribution { actor: "test".into(), reason: None })
+    Operator::open(&SqliteStore::new(pair.path("app.db")), AuditAttribution { actor: "test".into(), reason: None })
         .unwrap()
         .adopt()
         .unwrap();

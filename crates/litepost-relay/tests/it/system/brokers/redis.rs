@@ -1,7 +1,8 @@
 //! Redis Streams, on a real server, consumed by redis-py.
 
+use litepost::SqliteStore;
 use litepost::NewEvent;
-use litepost::operate::{AuditAttribution, Operator};
+use litepost_store::operations::{AuditAttribution, Operator};
 use litepost_relay::relay::DrainOutcome;
 use litepost_testkit::conformance::{
     Desk, Duplicates, Harness, MIB, Received, Target, Traits, WRONG_PASSWORD, consume_with, judge,
@@ -28,8 +29,8 @@ impl RedisHarness {
 
 /// Whether `litepost where` reports the event at `seq` as possibly lost.
 pub(crate) fn is_possibly_lost(desk: &Desk, seq: usize) -> bool {
-    let found = litepost::locate::locate(desk.outbox(), &desk.sent()[seq - 1].id, &[], |_, _| {}).unwrap();
-    found.destinations[0].state == litepost::locate::DeliveryState::PossiblyLost
+    let found = SqliteStore::read_through(desk.outbox(), |snapshot| litepost_store::locate::locate(snapshot, &desk.sent()[seq - 1].id, &[], |_, _| {})).unwrap();
+    found.destinations[0].state == litepost_store::locate::DeliveryState::PossiblyLost
 }
 
 /// Runs one command with redis-py; what it answers is not looked at.
@@ -255,7 +256,7 @@ fn an_adopted_file_has_lost_nothing() {
     desk.drain_everything();
     let path = desk.path("shop.db");
     let who = AuditAttribution { actor: "test".into(), reason: None };
-    Operator::open(&path, who).unwrap().adopt().unwrap();
+    Operator::open(&SqliteStore::new(&path), who).unwrap().adopt().unwrap();
     desk.write_many(20, 5);
     desk.drain_everything();
     assert_eq!(desk.delivered(), 40);
