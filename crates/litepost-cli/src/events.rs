@@ -228,9 +228,6 @@ pub(crate) fn parse(
     nesting_max: u16,
     admit: SizeCheck<'_>,
 ) -> Result<ParsedLine, String> {
-    if matches!(line, [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [b'{', 0, ..] | [0, b'{', ..]) {
-        return Err("the input is UTF-16; save it as UTF-8".into());
-    }
     let text = std::str::from_utf8(line).map_err(|error| format!("not UTF-8 (at byte {})", error.valid_up_to() + 1))?;
     // A list would be taken for the fields in their order.
     if !text.starts_with('{') {

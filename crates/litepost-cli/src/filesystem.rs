@@ -98,9 +98,8 @@ pub(crate) fn of(path: &Path) -> Option<MountedFileSystem> {
 #[cfg(any(test, not(any(windows, target_os = "macos"))))]
 pub(crate) fn find(mounts: &str, path: &Path) -> Option<MountedFileSystem> {
     let mounted = |line: &str| {
-        let (place, kind) = line.split_once(" - ")?;
-        let at = PathBuf::from(unescaped(place.split(' ').nth(4)?));
-        Some(MountedFileSystem { kind: kind.split(' ').next()?.to_owned(), at })
+        let mount = procfs_core::process::MountInfo::from_line(line).ok()?;
+        Some(MountedFileSystem { kind: mount.fs_type, at: unescaped(mount.mount_point.to_str()?).into() })
     };
     mounts
         .lines()

@@ -6,8 +6,8 @@
 mod tests;
 
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, OnceLock, PoisonError};
 
 use clap::{ArgMatches, Command};
 use litepost_relay::config::{AppOutbox, Config, LoadPurpose, is_pattern};
@@ -15,6 +15,7 @@ use litepost_relay::stores::OutboxLocation;
 use litepost_store::StoreError;
 use litepost_store::hints::{extend_commands, flag_with_value, for_file, for_table, has_flag, is_loss_recovery};
 pub(crate) use litepost_store::text::quoted;
+use parking_lot::Mutex;
 
 use crate::args::SourceOrTarget;
 use crate::places::{self, DopplerWait};
@@ -77,7 +78,7 @@ pub(crate) fn remember_several_outboxes() {
 
 /// Records which files are the tables of a `db_dir`.
 pub(crate) fn remember_tables(config: &Config) {
-    *DB_DIRS.lock().unwrap_or_else(PoisonError::into_inner) = Some(db_dirs_of(config));
+    *DB_DIRS.lock() = Some(db_dirs_of(config));
 }
 
 fn db_dirs_of(config: &Config) -> Vec<PathBuf> {
@@ -95,7 +96,7 @@ fn is_in_db_dir(path: &str) -> bool {
         let config = places::read_config(None, LoadPurpose::Look, DopplerWait::Brief).ok()?;
         Some(db_dirs_of(&config))
     };
-    let remembered_directories = DB_DIRS.lock().unwrap_or_else(PoisonError::into_inner).clone();
+    let remembered_directories = DB_DIRS.lock().clone();
     let Some(directories) = remembered_directories.or_else(load_default) else {
         return GIVEN_OUTBOX_FLAG.get().is_some_and(|(flag, ..)| *flag == "--db-dir");
     };

@@ -52,7 +52,7 @@ fn filter(default: &str) -> (EnvFilter, Option<String>) {
         let Some(text) = std::env::var(name).ok().filter(|text| !text.is_empty()) else { continue };
         let text = text.to_lowercase();
         let asked =
-            if matches!(text.as_str(), "error" | "warn" | "info") { quiet(&text) } else { with_moved_targets(&text) };
+            if matches!(text.as_str(), "error" | "warn" | "info") { quiet(&text) } else { with_relay_crates(&text) };
         return match EnvFilter::try_new(asked) {
             Ok(filter) => (without_payloads(filter), None),
             Err(error) => (
@@ -64,27 +64,16 @@ fn filter(default: &str) -> (EnvFilter, Option<String>) {
     (without_payloads(EnvFilter::new(quiet(default))), None)
 }
 
-/// Directives that name a module by a path of an earlier release also apply to its present path.
-fn with_moved_targets(directives: &str) -> String {
-    const SINKS: [&str; 7] = [
-        "litepost_sinks",
-        "litepost_sinks::brokers",
-        "litepost_sinks::files",
-        "litepost_sinks::shared",
-        "litepost_sinks::sql",
-        "litepost_sql",
-        "litepost_connect",
-    ];
-    let mut paths = vec![("litepost_relay::relay", "litepost_engine"), ("litepost_relay", "litepost_engine")];
-    for old in ["litepost_relay::sinks", "litepost_relay", "litepost_sinks"] {
-        paths.extend(SINKS.map(|new| (old, new)));
-    }
-    let renamed = directives.replace("sinks::exec", "sinks::programs").replace("sinks::hrana", "sinks::libsql");
-    let moved = |directive: &str| -> Vec<String> {
-        paths.iter().filter_map(|(old, new)| Some(format!("{new}{},", directive.trim().strip_prefix(old)?))).collect()
-    };
-    // First, so that a directive that names the new target wins.
-    renamed.split(',').flat_map(moved).collect::<String>() + directives
+/// A level for `litepost_relay` also applies to the crates that the relay consists of.
+fn with_relay_crates(directives: &str) -> String {
+    let level = directives.split(',').rev().find_map(|directive| match directive.trim() {
+        "litepost_relay" => Some("trace"),
+        other => other.strip_prefix("litepost_relay="),
+    });
+    let Some(level) = level else { return directives.to_owned() };
+
+    // These come first, so that a directive that names one of the crates wins.
+    format!("litepost_engine={level},litepost_sinks={level},litepost_sql={level},litepost_connect={level},{directives}")
 }
 
 /// The log of the libraries below is of interest to nobody at this level.
@@ -117,14 +106,16 @@ fn without_payloads(filter: EnvFilter) -> EnvFilter {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn a_released_path_selects_the_moved_module() {
-        for (given, now) in [
-            ("litepost_sinks::nats=debug", "litepost_sinks::brokers::nats=debug,"),
-            ("litepost_relay::sinks::exec=trace", "litepost_sinks::programs=trace,"),
-            ("litepost_sinks::hrana=debug", "litepost_sql::libsql=debug,"),
-            ("litepost_relay=debug", "litepost_engine=debug,"),
-        ] {
-            assert!(super::with_moved_targets(given).contains(now), "{given}");
+    fn the_relays_level_covers_its_crates_unless_they_have_their_own() {
+        let directives = super::with_relay_crates("warn,litepost_relay=debug,litepost_sql=error");
+        let filter = super::EnvFilter::new(directives).to_string();
+
+        for expected in
+            ["litepost_engine=debug", "litepost_sinks=debug", "litepost_connect=debug", "litepost_sql=error"]
+        {
+            assert!(filter.contains(expected), "{filter}");
         }
+        assert!(!filter.contains("litepost_sql=debug"), "{filter}");
+        assert_eq!(super::with_relay_crates("litepost_relay::relay=debug"), "litepost_relay::relay=debug");
     }
 }

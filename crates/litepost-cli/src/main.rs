@@ -33,6 +33,7 @@ mod released;
 mod repeated_options;
 mod replicas;
 mod report;
+mod secret_file;
 #[cfg(all(target_os = "linux", target_env = "gnu", target_feature = "crt-static"))]
 mod static_glibc;
 mod status_rows;

@@ -4,10 +4,10 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{PoisonError, RwLock};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
+use parking_lot::RwLock;
 
 use crate::uri::decoded;
 
@@ -22,7 +22,7 @@ static MASKS_BY_DESTINATION: RwLock<BTreeMap<String, SecretMasks>> = RwLock::new
 
 /// Adds to the secrets of a destination. The earlier ones stay, because open connections still use them.
 pub fn register(destination: &str, mut secrets: SecretMasks) {
-    let mut registry = MASKS_BY_DESTINATION.write().unwrap_or_else(PoisonError::into_inner);
+    let mut registry = MASKS_BY_DESTINATION.write();
 
     // The longest match wins, so these stay intact if a variable holds one of their words: commands in hints need them.
     for protected_text in [destination, "`litepost "] {
@@ -42,7 +42,7 @@ pub fn register(destination: &str, mut secrets: SecretMasks) {
 /// `text` without the registered secrets of `destination`.
 #[must_use]
 pub fn apply(destination: &str, text: &str) -> String {
-    let registry = MASKS_BY_DESTINATION.read().unwrap_or_else(PoisonError::into_inner);
+    let registry = MASKS_BY_DESTINATION.read();
     registry.get(destination).map_or_else(|| text.to_owned(), |secrets| secrets.mask(text))
 }
 

@@ -15,7 +15,8 @@ pub fn ensure_provider() {
 
 #[cfg(feature = "native-roots")]
 mod machine {
-    use std::sync::{Arc, Mutex, PoisonError};
+    use parking_lot::Mutex;
+    use std::sync::Arc;
     use std::time::{Duration, Instant};
 
     use rustls::RootCertStore;
@@ -31,7 +32,7 @@ mod machine {
     /// and while a destination is down every lane connects again and again.
     pub fn roots() -> Arc<RootCertStore> {
         let now = clock::instant();
-        let mut known = KNOWN.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = KNOWN.lock();
         if let Some((read, roots)) = &*known
             && now.duration_since(*read) < FRESH_FOR
         {

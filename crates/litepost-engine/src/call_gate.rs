@@ -3,9 +3,9 @@
 //! Invariant: if the gate is closed and shows no call, none starts until it is opened.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, watch};
 
 use crate::clock;
@@ -67,6 +67,6 @@ impl CallGate {
     }
 
     fn oldest_calls(&self) -> MutexGuard<'_, HashMap<LaneId, Instant>> {
-        self.oldest_calls.lock().unwrap_or_else(PoisonError::into_inner)
+        self.oldest_calls.lock()
     }
 }

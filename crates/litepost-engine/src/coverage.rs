@@ -1,10 +1,11 @@
 //! Which topics the destinations of an outbox take.
 
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 use litepost_core::pipeline::ExcludedEventKind;
 use litepost_core::{LaneAssignment, TopicFilter};
 use litepost_store::lanes::DestinationFilter;
+use parking_lot::Mutex;
 
 use crate::destination::{DestinationConfig, configured_assignment_of};
 use crate::lane::filters_of;
@@ -73,18 +74,18 @@ impl TopicCoverage {
             filters_and_assignments,
             logged_kinds: Vec::new(),
         };
-        *self.state.lock().unwrap_or_else(PoisonError::into_inner) = state;
+        *self.state.lock() = state;
     }
 
     /// The filter and the lane assignment of each destination.
     pub fn wanted(&self) -> Vec<(DestinationFilter, LaneAssignment)> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner).filters_and_assignments.clone()
+        self.state.lock().filters_and_assignments.clone()
     }
 
     /// Whether the destination has `ordering = "keyed"`, which its lane assignment does not show.
     #[doc(hidden)]
     pub fn is_keyed(&self, name: &str) -> bool {
-        let state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let state = self.state.lock();
         state.destinations.iter().any(|destination| destination.is_keyed && destination.name == name)
     }
 
@@ -95,7 +96,7 @@ impl TopicCoverage {
             return;
         }
 
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         // Replicas may be served by another relay than the destinations for events.
         if state.has_only_replicas() {
             return;
@@ -135,23 +136,17 @@ impl TopicCoverage {
     /// Whether all destinations are replicas.
     #[must_use]
     pub fn has_only_replicas(&self) -> bool {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner).has_only_replicas()
+        self.state.lock().has_only_replicas()
     }
 
     /// The names of all destinations.
     pub fn names(&self) -> Vec<String> {
-        self.state
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .destinations
-            .iter()
-            .map(|destination| destination.name.clone())
-            .collect()
+        self.state.lock().destinations.iter().map(|destination| destination.name.clone()).collect()
     }
 
     /// The destinations that take an event of `topic` without headers, and whether one of them executes statements.
     pub fn of(&self, topic: &str) -> (Vec<String>, bool) {
-        let state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let state = self.state.lock();
         let matching_destinations = || {
             state
                 .destinations

@@ -3,10 +3,10 @@
 //! Invariant: an outbox is named at most once in five minutes, however often it fills up or is opened.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 
 use litepost_core::Millis;
 use litepost_store::StoredState;
+use parking_lot::Mutex;
 
 use crate::{clock, explain};
 
@@ -24,7 +24,7 @@ pub fn warn_if_full(database: &str, state: &dyn StoredState) {
     };
 
     let now = clock::mono();
-    let mut warning_times = WARNING_TIMES.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut warning_times = WARNING_TIMES.lock();
     let has_warned_recently = warning_times.get(database).is_some_and(|time| now.since(*time) < WARN_EVERY_MS);
     if has_warned_recently {
         return;

@@ -4,7 +4,6 @@
 //! most of the time, unless pruning has had a backlog for a while.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use litepost_core::Millis;
@@ -13,6 +12,7 @@ use litepost_store::StoreError;
 use litepost_store::lanes::RetentionPolicy;
 use litepost_store::receipts::{PruneBudget, PrunedBatches, ReceiptWriteReport};
 use litepost_store::routing::RemovedSinkReport;
+use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use crate::clock;
@@ -352,7 +352,7 @@ impl Housekeeping {
 fn warn_of_removed(database: &str, destination: &str) {
     const EVERY_MS: i64 = 3_600_000;
     static WARNED: Mutex<BTreeMap<String, Millis>> = Mutex::new(BTreeMap::new());
-    let (mut warned, now) = (WARNED.lock().unwrap_or_else(PoisonError::into_inner), clock::mono());
+    let (mut warned, now) = (WARNED.lock(), clock::mono());
     if warned.get(destination).is_none_or(|at| now.since(*at) >= EVERY_MS) {
         warned.insert(destination.to_owned(), now);
         tracing::warn!(

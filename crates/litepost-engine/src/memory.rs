@@ -3,13 +3,14 @@
 //! Invariant: this state only delays attempts. It is never stored, and an operator's command or a changed setting ends a pause.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use litepost_core::pipeline::PipelineBackoff;
 use litepost_core::{LaneAssignment, Millis, Seq};
 use litepost_store::lanes::DestinationFilter;
 use litepost_store::{LaneWrite, StoreError};
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::assignment::AssignmentTracker;
@@ -113,12 +114,12 @@ impl LaneMemory {
     /// How many events a lane's `where` has left out in this run.
     #[must_use]
     pub fn left_out(&self, destination: &str, lane: u32) -> usize {
-        self.lock_state().left_out_counts.get(&(destination.into(), lane)).copied().unwrap_or(0)
+        self.0.state.lock().left_out_counts.get(&(destination.into(), lane)).copied().unwrap_or(0)
     }
 
     /// Adds to the number of events that the lane's `where` filter has left out.
     pub(crate) fn count_left_out(&self, lane: &LaneId, event_count: usize) {
-        *self.lock_state().left_out_counts.entry(lane.clone()).or_default() += event_count;
+        *self.0.state.lock().left_out_counts.entry(lane.clone()).or_default() += event_count;
     }
 
     /// Runs `access` on the tracker of the destination's lane assignment. The tracker is reset if the configured
@@ -128,7 +129,7 @@ impl LaneMemory {
         destination: &DestinationConfig,
         access: impl FnOnce(&mut AssignmentTracker) -> T,
     ) -> T {
-        let mut state = self.lock_state();
+        let mut state = self.0.state.lock();
         let new_tracker = || AssignmentTracker::new(destination);
         let tracker = state.assignments.entry(Arc::clone(&destination.name)).or_insert_with(new_tracker);
         if tracker.configured_assignment != configured_assignment_of(destination) {
@@ -143,7 +144,7 @@ impl LaneMemory {
     pub fn reload_assignments(&self, destinations: &[DestinationConfig]) -> bool {
         let is_configured = |name: &Arc<str>| destinations.iter().any(|destination| destination.name == *name);
 
-        let mut state = self.lock_state();
+        let mut state = self.0.state.lock();
         let removed_count =
             state.assignments.extract_if(|name, tracker| !tracker.has_joined() || !is_configured(name)).count();
         removed_count > 0
@@ -160,7 +161,7 @@ impl LaneMemory {
         mut routes: Vec<(DestinationFilter, LaneAssignment)>,
     ) -> Result<Vec<(DestinationFilter, LaneAssignment)>, StoreError> {
         let is_standing_by =
-            |name: &str| self.lock_state().assignments.get(name).is_some_and(AssignmentTracker::is_standing_by);
+            |name: &str| self.0.state.lock().assignments.get(name).is_some_and(AssignmentTracker::is_standing_by);
         if !routes.iter().any(|(filter, _)| is_standing_by(&filter.destination)) {
             return Ok(routes);
         }
@@ -181,7 +182,7 @@ impl LaneMemory {
 
     /// Ends the backoff of the unavailable destinations whose settings have changed, so that they are retried at once.
     pub fn follow(&self, destinations: &[DestinationConfig]) {
-        for (_, outage) in &mut self.lock_state().outages {
+        for (_, outage) in &mut self.0.state.lock().outages {
             if !destinations.iter().any(|destination| destination.is_same(&outage.settings)) {
                 outage.end_backoff();
             }
@@ -192,7 +193,7 @@ impl LaneMemory {
     /// backoff, or if it has new events that may be sent during the backoff. `head` is the log's newest position.
     /// Blocks.
     pub fn refresh(&self, store: &dyn LaneWrite, head: Seq) -> Result<(), StoreError> {
-        for ((destination, _), outage) in &mut self.lock_state().outages {
+        for ((destination, _), outage) in &mut self.0.state.lock().outages {
             let has_new_command = store.last_operation(destination)? != outage.last_operation;
             let has_new_events = head > outage.head;
             let may_send_during_backoff = outage.backoff.as_ref().is_some_and(PipelineBackoff::has_early_probes);
@@ -211,7 +212,7 @@ impl LaneMemory {
     pub fn begin_turn(&self, may_retry: bool) {
         self.gate().set_closed(false);
 
-        let mut state = self.lock_state();
+        let mut state = self.0.state.lock();
         state.outages.retain(|(_, outage)| outage.backoff.is_some());
         state.may_retry = may_retry;
     }
@@ -219,13 +220,20 @@ impl LaneMemory {
     /// The earliest time, from `not_before` on, at which the file must be opened to retry after an outage.
     #[must_use]
     pub fn next_attempt(&self, not_before: Millis) -> Option<Millis> {
-        self.lock_state().outages.iter().map(|(_, outage)| outage.due_at()).filter(|due_at| *due_at >= not_before).min()
+        self.0
+            .state
+            .lock()
+            .outages
+            .iter()
+            .map(|(_, outage)| outage.due_at())
+            .filter(|due_at| *due_at >= not_before)
+            .min()
     }
 
     /// The lanes that send nothing for now, because their destination is unavailable.
     #[must_use]
     pub fn waiting(&self) -> Vec<LaneId> {
-        let state = self.lock_state();
+        let state = self.0.state.lock();
         let now = clock::mono();
 
         let unleased_lanes = state.outages.iter().filter(|(_, outage)| now < outage.due_at()).map(|(lane, _)| lane);
@@ -237,7 +245,7 @@ impl LaneMemory {
     /// Whether a lane has yet to learn if its destination is back.
     #[must_use]
     pub fn is_trying(&self) -> bool {
-        self.lock_state().activities.iter().any(|(_, activity)| *activity == LaneActivity::Trying)
+        self.0.state.lock().activities.iter().any(|(_, activity)| *activity == LaneActivity::Trying)
     }
 
     /// Waits until a lane has become idle, or has begun to wait.
@@ -253,7 +261,7 @@ impl LaneMemory {
     /// Replaces the lane's activity, and signals if it has become idle or begun to wait. `activity` is `None` when the
     /// lane gives up its lease.
     pub(crate) fn set_activity(&self, lane: &LaneId, activity: Option<LaneActivity>) {
-        let mut state = self.lock_state();
+        let mut state = self.0.state.lock();
         let index = state.activities.iter().position(|(lane_id, _)| lane_id == lane);
         let previous_entry = index.map(|index| state.activities.swap_remove(index));
         let previous_activity = previous_entry.map(|(_, activity)| activity);
@@ -265,13 +273,13 @@ impl LaneMemory {
     }
 
     pub(crate) fn remember_outage(&self, lane: LaneId, outage: RememberedOutage) {
-        self.lock_state().outages.push((lane, outage));
+        self.0.state.lock().outages.push((lane, outage));
     }
 
     /// Removes and returns the outage that the lane had in its last turn; `None` if it had none, or its backoff was
     /// ended. The backoff is extended if this turn may not retry unavailable destinations.
     pub(crate) fn take_outage(&self, lane: &LaneId) -> Option<RememberedOutage> {
-        let mut state = self.lock_state();
+        let mut state = self.0.state.lock();
         let index = state.outages.iter().position(|(lane_id, _)| lane_id == lane)?;
         let (_, mut outage) = state.outages.swap_remove(index);
 
@@ -280,9 +288,5 @@ impl LaneMemory {
         let pause_end = outage.times.paused_until.max(earliest_retry);
         outage.backoff.as_mut()?.set_until(pause_end);
         Some(outage)
-    }
-
-    fn lock_state(&self) -> MutexGuard<'_, LaneMemoryState> {
-        self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

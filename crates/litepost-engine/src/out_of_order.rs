@@ -2,12 +2,13 @@
 //!
 //! Invariant: such an event is recorded before it is settled. A connection records what an earlier relay could not.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use litepost_core::{Unavailable, UnavailableKind};
 use litepost_store::lanes::Lease;
 pub use litepost_store::out_of_order::{AppliedTransaction, LedgerStamp, OutOfOrderRecord};
 use litepost_store::{LaneWrite, StoreError};
+use parking_lot::Mutex;
 
 use crate::sink::SinkContext;
 use crate::verdicts::UnwrittenVerdicts;
@@ -32,35 +33,31 @@ impl UnrecordedOutcomes {
 
     /// Adds a transaction, which is recorded with the lane's next settlement.
     pub fn push(&self, transaction: AppliedTransaction) {
-        self.lock().transactions.push(transaction);
+        self.0.lock().transactions.push(transaction);
     }
 
     /// Runs `access`, under the lock, on the `where` filter's verdicts that are not written yet.
     pub(crate) fn with_verdicts<T>(&self, access: impl FnOnce(&mut UnwrittenVerdicts) -> T) -> T {
-        access(&mut self.lock().verdicts)
+        access(&mut self.0.lock().verdicts)
     }
 
     /// Writes the pending transactions, and the `where` filter's verdicts, to the outbox. Only the writer's thread
     /// calls this.
     pub(crate) fn write_to(&self, store: &mut dyn LaneWrite, lease: &Lease) -> Result<(), StoreError> {
         // The lane can add more during the writes, so only the items of this copy are removed afterwards.
-        let OutcomesToRecord { transactions, verdicts } = self.lock().clone();
+        let OutcomesToRecord { transactions, verdicts } = self.0.lock().clone();
 
         if !transactions.is_empty() {
             store.record_out_of_order(lease, &transactions)?;
-            self.lock().transactions.drain(..transactions.len());
+            self.0.lock().transactions.drain(..transactions.len());
         }
 
         let verdict_list = verdicts.to_vec();
         if !verdict_list.is_empty() {
             store.record_left_out(lease, &verdict_list)?;
         }
-        self.lock().verdicts.remove_written(&verdicts);
+        self.0.lock().verdicts.remove_written(&verdicts);
         Ok(())
-    }
-
-    fn lock(&self) -> MutexGuard<'_, OutcomesToRecord> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -96,7 +93,7 @@ pub(crate) async fn record_missing_transactions(
         return Ok(record.due_stamp());
     }
 
-    context.log.context.unrecorded.lock().transactions.extend(transactions);
+    context.log.context.unrecorded.0.lock().transactions.extend(transactions);
     flush_and_read(context).await.map(|updated_record| updated_record.due_stamp())
 }
 

@@ -5,9 +5,10 @@
 //! example on an unresponsive disk.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use litepost_core::Millis;
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::clock;
 
@@ -50,7 +51,7 @@ impl RelayHeartbeats {
     }
 
     fn lanes(&self) -> MutexGuard<'_, HeartbeatDeadlines> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

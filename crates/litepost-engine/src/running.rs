@@ -3,10 +3,11 @@
 //! Invariant: a call is listed for as long as its guard exists, so one that is dropped without an answer disappears too.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use litepost_core::{EventRef, Millis, Seq};
+use parking_lot::Mutex;
 
 use crate::clock;
 
@@ -34,7 +35,7 @@ pub struct RunningCall {
 /// All running calls, longest first.
 #[must_use]
 pub fn running_calls() -> Vec<RunningCall> {
-    lock_calls().values().cloned().collect()
+    CALLS.lock().values().cloned().collect()
 }
 
 /// Lists a call until it is dropped.
@@ -55,17 +56,13 @@ impl CallGuard {
             attempt,
             started: clock::mono(),
         };
-        lock_calls().insert(call_id, call);
+        CALLS.lock().insert(call_id, call);
         Some(Self(call_id))
     }
 }
 
 impl Drop for CallGuard {
     fn drop(&mut self) {
-        lock_calls().remove(&self.0);
+        CALLS.lock().remove(&self.0);
     }
-}
-
-fn lock_calls() -> MutexGuard<'static, BTreeMap<u64, RunningCall>> {
-    CALLS.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -4,11 +4,12 @@
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use litepost_core::{EventRef, Outcome};
 use metrics::{Counter, Histogram, counter, histogram};
+use parking_lot::Mutex;
 
 /// The first types that a destination is sent get a label each. A label cannot be removed.
 const NAMED_TYPES_MAX: usize = 100;
@@ -35,7 +36,7 @@ struct TypeMeter {
 /// The mean duration of the destination's calls since this process started, for each named type.
 #[must_use]
 pub fn mean_durations(destination: &str) -> Vec<(Arc<str>, Duration)> {
-    let meters = lock_meters();
+    let meters = METERS.lock();
     let named_meters = meters.get(destination).into_iter().flat_map(|meters| &meters.named);
     named_meters
         .filter(|(_, meter)| meter.timed_calls > 0.0)
@@ -47,7 +48,7 @@ pub fn mean_durations(destination: &str) -> Vec<(Arc<str>, Duration)> {
 ///
 /// A batch of several types is not timed, because its slow type is unknown.
 pub(crate) fn record_call(destination: &Arc<str>, events: &[EventRef], outcomes: &[Outcome], duration: Duration) {
-    let mut all_meters = lock_meters();
+    let mut all_meters = METERS.lock();
     let meters = all_meters.entry(Arc::clone(destination)).or_default();
     let mut untimed_duration = events.windows(2).all(|pair| pair[0].kind == pair[1].kind).then_some(duration);
 
@@ -103,10 +104,6 @@ impl TypeMeter {
 fn can_be_label(kind: &str) -> bool {
     let looks_escaped = ["\\\\", "\\\"", "\\\n"].iter().any(|sequence| kind.contains(sequence));
     kind.len() <= TYPE_BYTES_MAX && kind != OTHER_TYPES && !looks_escaped
-}
-
-fn lock_meters() -> MutexGuard<'static, BTreeMap<Arc<str>, DestinationMeters>> {
-    METERS.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

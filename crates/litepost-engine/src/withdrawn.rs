@@ -4,12 +4,13 @@
 //! Invariant: a sink keeps its cursor, its filter and its pending events.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use litepost_store::lanes::{HolderInfo, LeaseClaim, LeaseHeartbeat, LeaseResponse};
 use litepost_store::routing::{LanePosition, withdraw_empty_change};
 use litepost_store::{LaneWrite, StoreError};
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::lane_usage::LaneUsage;
 use crate::{clock, rng};
@@ -63,7 +64,7 @@ impl WithdrawnSinks {
     }
 
     fn usage_by_sink(&self) -> MutexGuard<'_, HashMap<String, LaneUsage>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -2,11 +2,11 @@
 //!
 //! Invariant: a period ends by itself unless the sequencer keeps confirming it.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use litepost_core::Millis;
 use litepost_store::{StoreError, clock};
+use parking_lot::Mutex;
 
 use crate::PostgresStore;
 use crate::db::RowColumns as _;
@@ -35,39 +35,32 @@ struct IdleCacheState {
 }
 
 impl IdleCache {
-    fn lock_state(&self) -> MutexGuard<'_, IdleCacheState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Sets the start of the idle period, and until when it is confirmed. `None` ends it.
     pub(crate) fn set_period(&self, period: Option<(Instant, Instant)>) {
-        self.lock_state().period = period;
+        self.0.lock().period = period;
     }
 
     /// The start of the current idle period; see [`PostgresStore::idle_since`].
     pub(crate) fn idle_since(&self) -> Option<Instant> {
-        self.lock_state()
-            .period
-            .filter(|(_, confirmed_until)| clock::instant() < *confirmed_until)
-            .map(|(since, _)| since)
+        self.0.lock().period.filter(|(_, confirmed_until)| clock::instant() < *confirmed_until).map(|(since, _)| since)
     }
 
     /// While the outbox is idle: the leases, if the last poll read them and began after `after`. The next poll reads them again.
     pub(crate) fn request_leases(&self, after: Instant) -> Option<StoredLeases> {
         self.idle_since()?;
 
-        let mut state = self.lock_state();
+        let mut state = self.0.lock();
         state.wants_leases = true;
         state.leases.clone().filter(|(read_at, _)| *read_at > after).map(|(_, leases)| leases)
     }
 
     /// Whether this poll should read the leases.
     pub(crate) fn take_request_for_leases(&self) -> bool {
-        std::mem::take(&mut self.lock_state().wants_leases)
+        std::mem::take(&mut self.0.lock().wants_leases)
     }
 
     pub(crate) fn set_leases(&self, leases: Option<(Instant, StoredLeases)>) {
-        self.lock_state().leases = leases;
+        self.0.lock().leases = leases;
     }
 }
 

@@ -48,7 +48,6 @@ pub mod dialect {
         ArgumentShape, AssignedParameters, ColumnRef, Dialect, DialectError, InsertShape, MySqlModes,
         TranslatedStatement, translate,
     };
-
 }
 
 /// Every sink type, in the order in which they are listed to people.

@@ -11,10 +11,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 pub use litepost_torture::disk::{DiskFault, DiskFaultKind};
 use litepost_torture::disk::{DiskFaultCounter, DiskObserver, DiskOperation};
+use parking_lot::{Mutex, MutexGuard};
 
 /// What was asked of the disk, in order; and what the test says in between.
 #[derive(Clone, Debug)]
@@ -39,7 +39,7 @@ static RECORDER: Recorder = Recorder(Mutex::new((Vec::new(), DiskFaultCounter::n
 
 impl Recorder {
     fn lock(&self) -> MutexGuard<'_, (Vec<Op>, DiskFaultCounter)> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

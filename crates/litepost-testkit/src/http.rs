@@ -5,7 +5,7 @@
 
 use std::collections::{HashSet, VecDeque};
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
@@ -16,6 +16,7 @@ use axum::response::{IntoResponse as _, Response};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use futures_util::StreamExt as _;
+use parking_lot::Mutex;
 use tokio::net::TcpListener;
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
@@ -69,10 +70,6 @@ struct Shared {
     frozen: watch::Sender<bool>,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl HttpServer {
     /// Who may send.
     pub const USER: &'static str = "litepost";
@@ -111,27 +108,27 @@ impl HttpServer {
 
     /// Takes requests to one more path.
     pub fn add_path(&self, path: &str) {
-        lock(&self.shared.paths).insert(path.to_owned());
+        self.shared.paths.lock().insert(path.to_owned());
     }
 
     /// Answers the next requests with these; they are not taken unless the status is a 2xx.
     pub fn answer_next(&self, replies: impl IntoIterator<Item = Reply>) {
-        lock(&self.shared.script).extend(replies);
+        self.shared.script.lock().extend(replies);
     }
 
     /// Everything that was taken, in order.
     pub fn taken(&self) -> Vec<Taken> {
-        lock(&self.shared.taken).clone()
+        self.shared.taken.lock().clone()
     }
 
     /// How many requests arrived, whatever the answer.
     pub fn asked(&self) -> u64 {
-        *lock(&self.shared.asked)
+        *self.shared.asked.lock()
     }
 
     /// The most requests that were under way at once.
     pub fn most_at_once(&self) -> usize {
-        lock(&self.shared.under_way).1
+        self.shared.under_way.lock().1
     }
 
     /// Ends it as a crash would: every connection is cut, requests under way get no answer.
@@ -179,7 +176,7 @@ struct UnderWay(Arc<Shared>);
 
 impl UnderWay {
     fn begin(shared: &Arc<Shared>) -> Self {
-        let mut count = lock(&shared.under_way);
+        let mut count = shared.under_way.lock();
         count.0 += 1;
         count.1 = count.1.max(count.0);
         Self(Arc::clone(shared))
@@ -188,25 +185,25 @@ impl UnderWay {
 
 impl Drop for UnderWay {
     fn drop(&mut self) {
-        lock(&self.0.under_way).0 -= 1;
+        self.0.under_way.lock().0 -= 1;
     }
 }
 
 async fn answer(State(shared): State<Arc<Shared>>, request: Request) -> Response {
     let _under_way = UnderWay::begin(&shared);
-    *lock(&shared.asked) += 1;
+    *shared.asked.lock() += 1;
     // The sender lives as long as the server.
     let _ = shared.frozen.subscribe().wait_for(|frozen| !frozen).await;
     let (head, body) = request.into_parts();
     let Some(body) = read(body).await else { return StatusCode::BAD_REQUEST.into_response() };
-    let scripted = lock(&shared.script).pop_front();
+    let scripted = shared.script.lock().pop_front();
     let reply = scripted.unwrap_or_else(|| Reply::status(judge(&shared, head.uri.path(), &head.headers, &body)));
     if !reply.after.is_zero() {
         tokio::time::sleep(reply.after).await;
     }
     let _ = shared.frozen.subscribe().wait_for(|frozen| !frozen).await;
     if (200..300).contains(&reply.status) {
-        lock(&shared.taken).push(Taken { path: head.uri.path().to_owned(), headers: head.headers, body });
+        shared.taken.lock().push(Taken { path: head.uri.path().to_owned(), headers: head.headers, body });
     }
     let status = StatusCode::from_u16(reply.status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
     let mut response = (status, reply.body).into_response();
@@ -232,7 +229,7 @@ fn judge(shared: &Shared, path: &str, headers: &HeaderMap, body: &Bytes) -> u16 
     let given = headers.get("authorization").and_then(|value| value.to_str().ok());
     if given != Some(&format!("Basic {credentials}")) {
         401
-    } else if !lock(&shared.paths).contains(path) {
+    } else if !shared.paths.lock().contains(path) {
         404
     } else if body.len() > HttpServer::BODY_MAX {
         413

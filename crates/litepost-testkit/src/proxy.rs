@@ -5,10 +5,12 @@
 
 use std::io::{Read as _, Write as _};
 use std::net::{Shutdown, TcpListener, TcpStream};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::{sleep, spawn};
 use std::time::Duration;
+
+use parking_lot::Mutex;
 
 /// Most bytes moved at a time: small, so that a cut can fall within a message.
 const PIECE_BYTES: usize = 4_096;
@@ -179,7 +181,7 @@ impl State {
         let copies = (client.try_clone(), server.try_clone(), client.try_clone(), server.try_clone());
         let (Ok(c1), Ok(s1), Ok(c2), Ok(s2)) = copies else { return };
         {
-            let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut open = self.open.lock();
             open.extend([c1, s1]);
         }
         let (up, down) = (Arc::clone(self), Arc::clone(self));
@@ -198,7 +200,7 @@ impl State {
         if self.loses.swap(false, Ordering::SeqCst) {
             return self.lost_connections.store(self.connections.load(Ordering::SeqCst), Ordering::SeqCst);
         }
-        for stream in self.open.lock().unwrap_or_else(PoisonError::into_inner).drain(..) {
+        for stream in self.open.lock().drain(..) {
             let _ = stream.shutdown(Shutdown::Both);
         }
     }
@@ -211,7 +213,7 @@ impl State {
                 continue;
             }
             if let Some(micros) = (count as u64 * 1_000_000).checked_div(self.bytes_per_second.load(Ordering::SeqCst)) {
-                let _uplink = self.uplink.lock().unwrap_or_else(PoisonError::into_inner);
+                let _uplink = self.uplink.lock();
                 sleep(Duration::from_micros(micros));
             }
             let counted = i64::try_from(count).unwrap_or(0);

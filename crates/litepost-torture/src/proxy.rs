@@ -6,9 +6,11 @@
 use std::collections::BTreeMap;
 use std::io::{Read as _, Write as _};
 use std::net::{Shutdown, TcpListener, TcpStream};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
+
+use parking_lot::Mutex;
 
 use crate::TortureError;
 
@@ -33,10 +35,6 @@ struct ProxyState {
     lose: AtomicBool,
     late_ms: AtomicU64,
     lost: AtomicU64,
-}
-
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Listens on a free port of 127.0.0.1 until `closed` is set. Each connection gets a thread, because serving it may block.
@@ -73,7 +71,7 @@ impl Proxy {
     pub(crate) fn away(&self, yes: bool) {
         self.state.away.store(yes, Ordering::SeqCst);
         if yes {
-            for stream in lock(&self.state.open).values().flatten() {
+            for stream in self.state.open.lock().values().flatten() {
                 let _ = stream.shutdown(Shutdown::Both);
             }
         }
@@ -115,12 +113,12 @@ impl ProxyState {
         let copies = (client.try_clone(), server.try_clone(), client.try_clone(), server.try_clone());
         let (Ok(c1), Ok(s1), Ok(c2), Ok(s2)) = copies else { return };
         let number = self.next.fetch_add(1, Ordering::SeqCst);
-        lock(&self.open).insert(number, [c1, s1]);
+        self.open.lock().insert(number, [c1, s1]);
         let down = Arc::clone(self);
         let downwards = std::thread::spawn(move || down.downwards(s2, c2));
         upwards(client, server);
         let _ = downwards.join();
-        lock(&self.open).remove(&number);
+        self.open.lock().remove(&number);
     }
 
     /// What the server says.

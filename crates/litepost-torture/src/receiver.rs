@@ -6,16 +6,17 @@
 use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{Shutdown, TcpStream};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use serde_json::Value as Json;
 
 use crate::TortureError;
 use crate::check::{EventName, ReceivedEvent};
 use crate::producer::is_poison;
-use crate::proxy::{listen, lock};
+use crate::proxy::listen;
 use crate::stage::name_in;
 
 /// No request of a run is longer.
@@ -82,18 +83,18 @@ impl WebhookReceiver {
 
     /// Everything that was kept so far, in its order.
     pub(crate) fn receipts(&self) -> Vec<ReceivedEvent> {
-        lock(&self.shared.receipts).clone()
+        self.shared.receipts.lock().clone()
     }
 
     pub(crate) fn counts(&self) -> RequestFaultCounts {
-        *lock(&self.shared.counts)
+        *self.shared.counts.lock()
     }
 
     /// While true, nobody is there; connections are cut as it begins.
     pub(crate) fn away(&self, yes: bool) {
         self.shared.away.store(yes, Ordering::SeqCst);
         if yes {
-            for stream in lock(&self.shared.open).values() {
+            for stream in self.shared.open.lock().values() {
                 let _ = stream.shutdown(Shutdown::Both);
             }
         }
@@ -135,12 +136,12 @@ impl ReceiverState {
         let _ = stream.set_nodelay(true);
         let (Ok(reading), Ok(kept)) = (stream.try_clone(), stream.try_clone()) else { return };
         let number = self.turn.fetch_add(1, Ordering::SeqCst);
-        lock(&self.open).insert(number, kept);
+        self.open.lock().insert(number, kept);
         let mut reading = BufReader::new(reading);
         let mut answered: Vec<usize> = Vec::new();
         while let Some((id, body)) = request(&mut reading) {
             // The client has taken what was answered before: it would not use the connection again otherwise.
-            let mut receipts = lock(&self.receipts);
+            let mut receipts = self.receipts.lock();
             for at in answered.drain(..) {
                 if let Some(receipt) = receipts.get_mut(at) {
                     receipt.sure = true;
@@ -156,13 +157,13 @@ impl ReceiverState {
             }
         }
         let _ = stream.shutdown(Shutdown::Both);
-        lock(&self.open).remove(&number);
+        self.open.lock().remove(&number);
     }
 
     /// Keeps a request, if it is to be kept; what is answered, or nothing.
     fn take(&self, id: &str, body: &[u8], kept: &mut Vec<usize>) -> Option<&'static str> {
         if self.refuse.load(Ordering::SeqCst) {
-            lock(&self.counts).refused += 1;
+            self.counts.lock().refused += 1;
             return Some("503 Service Unavailable");
         }
         let Some((named, event)) = event(body) else { return Some("400 Bad Request") };
@@ -174,25 +175,25 @@ impl ReceiverState {
         kept.push(self.keep(ReceivedEvent { at_ms, event, id: id.clone(), sure: false, network: false }));
         if self.double.load(Ordering::SeqCst) {
             self.keep(ReceivedEvent { at_ms, event, id, sure: false, network: true });
-            lock(&self.counts).doubled += 1;
+            self.counts.lock().doubled += 1;
         }
         if self.lose.load(Ordering::SeqCst) {
             // Every other one gets through, so that what is lost lies between what is not.
             if self.turn.fetch_add(1, Ordering::SeqCst).is_multiple_of(2) {
-                lock(&self.counts).lost += 1;
+                self.counts.lock().lost += 1;
                 return None;
             }
         }
         let late = self.late_ms.load(Ordering::SeqCst);
         if late > 0 {
-            lock(&self.counts).late += 1;
+            self.counts.lock().late += 1;
             std::thread::sleep(Duration::from_millis(late));
         }
         Some("204 No Content")
     }
 
     fn keep(&self, receipt: ReceivedEvent) -> usize {
-        let mut receipts = lock(&self.receipts);
+        let mut receipts = self.receipts.lock();
         receipts.push(receipt);
         receipts.len() - 1
     }

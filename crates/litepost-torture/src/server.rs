@@ -9,6 +9,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
+use procfs_core::FromRead as _;
+use procfs_core::process::Stat;
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::{TortureError, clock};
@@ -157,10 +159,8 @@ fn signal(pids: &[i32], signal: Signal) {
 
 /// The parent of a process that runs; one that has ended and was not waited for runs no more.
 fn parent_of(pid: i32) -> Option<i32> {
-    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    let mut fields = stat.rsplit_once(')')?.1.split_whitespace();
-    let state = fields.next()?;
-    (state != "Z").then(|| fields.next()?.parse().ok()).flatten()
+    let stat = Stat::from_file(format!("/proc/{pid}/stat")).ok()?;
+    (stat.state != 'Z').then_some(stat.ppid)
 }
 
 /// The folder with `initdb` and `postgres`: one of PATH, or the newest of Debian's.

@@ -5,6 +5,8 @@
 
 use std::path::Path;
 
+use procfs_core::FromRead as _;
+use procfs_core::process::Status;
 use rusqlite::Connection;
 use serde::Serialize;
 
@@ -138,9 +140,7 @@ fn take_sample(run: &mut TortureRun<'_>, at_ms: u64) -> Option<SoakSample> {
 }
 
 fn resident(pid: u32) -> Option<u64> {
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
-    line.trim().strip_suffix(" kB")?.parse::<u64>().ok().map(|kib| kib << 10)
+    Status::from_file(format!("/proc/{pid}/status")).ok()?.vmrss.map(|kib| kib << 10)
 }
 
 fn head(outbox: &Path) -> rusqlite::Result<u64> {

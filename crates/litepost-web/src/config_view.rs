@@ -6,10 +6,11 @@
 
 use std::collections::HashMap;
 use std::path::PathBuf;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
 use litepost_relay::recurring::RecurringEvent;
 use litepost_relay::relay::{RelayConfig, SourceConfig};
+use parking_lot::RwLock;
 
 use crate::readings::ReadingCache;
 use crate::state::ServedOutbox;
@@ -74,7 +75,7 @@ impl ConfigView {
 
     /// What is shown from now on.
     pub fn replace(&self, sources: Vec<ServedOutbox>, config: &str) {
-        let mut view = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        let mut view = self.0.write();
         let gone = |known: &ServedOutbox| ServedOutbox {
             path: known.path.clone(),
             destinations: Vec::new(),
@@ -100,8 +101,7 @@ impl ConfigView {
             let limits = all.filter_map(|to| Some((Arc::clone(&to.name), to.pipeline.retry.max_attempts?)));
             (source.path.clone(), limits.collect())
         };
-        self.0.write().unwrap_or_else(PoisonError::into_inner).max_attempts =
-            relay.sources.iter().map(of_source).collect();
+        self.0.write().max_attempts = relay.sources.iter().map(of_source).collect();
     }
 
     /// Takes the recurring events and other details of each outbox from the relay's configuration.
@@ -109,29 +109,29 @@ impl ConfigView {
     pub fn set_details(&self, relay: &RelayConfig) {
         let details =
             relay.sources.iter().map(|source| (source.path.clone(), Arc::new(OutboxDetails::of(source)))).collect();
-        self.0.write().unwrap_or_else(PoisonError::into_inner).details = details;
+        self.0.write().details = details;
     }
 
     pub(crate) fn details(&self, file: usize) -> Arc<OutboxDetails> {
-        let view = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        let view = self.0.read();
         view.sources.get(file).and_then(|source| view.details.get(&source.path)).cloned().unwrap_or_default()
     }
 
     pub(crate) fn attempt_limits(&self, file: usize) -> AttemptLimits {
-        let view = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        let view = self.0.read();
         view.sources.get(file).and_then(|source| view.max_attempts.get(&source.path)).cloned().unwrap_or_default()
     }
 
     pub(crate) fn sources(&self) -> Arc<[ServedOutbox]> {
-        Arc::clone(&self.0.read().unwrap_or_else(PoisonError::into_inner).sources)
+        Arc::clone(&self.0.read().sources)
     }
 
     pub(crate) fn readings(&self) -> Arc<ReadingCache> {
-        Arc::clone(&self.0.read().unwrap_or_else(PoisonError::into_inner).readings)
+        Arc::clone(&self.0.read().readings)
     }
 
     pub(crate) fn config(&self) -> Arc<str> {
-        Arc::clone(&self.0.read().unwrap_or_else(PoisonError::into_inner).config)
+        Arc::clone(&self.0.read().config)
     }
 }
 

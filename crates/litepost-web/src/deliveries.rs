@@ -3,10 +3,11 @@
 //! Wraps the metrics recorder. Invariant: the wrapped recorder receives every value unchanged.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
 use metrics::{Counter, Gauge, Histogram, HistogramFn, Key, KeyName, Metadata, Recorder, SharedString, Unit};
+use parking_lot::Mutex;
 
 /// The relay records one value per delivered event here.
 const LATENCY_METRIC: &str = "litepost_commit_to_ack_seconds";
@@ -26,7 +27,7 @@ struct DeliveryTotals {
 impl DeliveryStats {
     /// The events delivered to `destination` since the last call, and the sum of their latencies in milliseconds.
     pub(crate) fn take(&self, destination: &str) -> (u64, u64) {
-        let totals_by_destination = self.totals.lock().unwrap_or_else(PoisonError::into_inner);
+        let totals_by_destination = self.totals.lock();
         totals_by_destination.get(destination).map_or((0, 0), |totals| {
             let event_count = totals.events.swap(0, Ordering::Relaxed);
             let latency_sum_ms = totals.latency_ms.swap(0, Ordering::Relaxed);
@@ -75,7 +76,7 @@ impl<R: Recorder> Recorder for DeliveryRecorder<R> {
             return inner;
         };
 
-        let mut totals_by_destination = self.deliveries.totals.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut totals_by_destination = self.deliveries.totals.lock();
         let totals = Arc::clone(totals_by_destination.entry(destination_label.value().to_owned()).or_default());
         Histogram::from_arc(Arc::new(LatencyHistogram { inner, totals }))
     }

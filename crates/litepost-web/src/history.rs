@@ -4,12 +4,13 @@
 //! files however many there are. A file whose turn has not come keeps its previous backlog.
 
 use std::collections::{HashMap, VecDeque};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use litepost_relay::stores::stamps::FileStamps;
 use litepost_store::clock::wall;
 use litepost_store::status;
+use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::time::{Instant, MissedTickBehavior};
 
@@ -49,7 +50,7 @@ pub(crate) struct ThroughputHistory {
 impl ThroughputHistory {
     /// The points of one destination, or of all together, oldest first.
     pub(crate) fn points(&self, destination: Option<&str>) -> Vec<ChartPoint> {
-        let samples_by_destination = self.samples.lock().unwrap_or_else(PoisonError::into_inner);
+        let samples_by_destination = self.samples.lock();
         let is_selected = |name: &str| destination.is_none_or(|selected_name| selected_name == name);
 
         // Samples are stored newest first, so equal indexes are the same interval at every destination.
@@ -76,7 +77,7 @@ impl ThroughputHistory {
     #[allow(clippy::cast_precision_loss, reason = "a chart needs few digits")]
     fn push(&self, backlogs: HashMap<Arc<str>, i64>, deliveries: &DeliveryStats, elapsed: Duration) {
         let seconds = elapsed.as_secs_f32().max(1.0);
-        let mut samples_by_destination = self.samples.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut samples_by_destination = self.samples.lock();
         samples_by_destination.retain(|name, _| backlogs.contains_key(name));
 
         for (name, pending) in backlogs {

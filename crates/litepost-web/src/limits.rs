@@ -5,7 +5,6 @@
 
 use std::collections::HashMap;
 use std::net::IpAddr;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use axum::body::{Body, Bytes, HttpBody as _};
@@ -13,6 +12,7 @@ use axum::extract::{FromRequest as _, Request, State};
 use axum::http::StatusCode;
 use axum::middleware::Next;
 use axum::response::Response;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::error::ApiError;
@@ -62,7 +62,7 @@ impl FailedLogins {
 
     /// Counts one failure. Returns the refusal for an address that is over the limit.
     pub(crate) fn record(&self, address: IpAddr, now: Instant) -> Option<ApiError> {
-        let mut window = self.window.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut window = self.window.lock();
         let (window_start, failure_counts) = &mut *window;
         if failure_counts.is_empty() || now.duration_since(*window_start) >= LOGIN_WINDOW {
             *window_start = now;

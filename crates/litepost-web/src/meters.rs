@@ -5,8 +5,8 @@
 //! here.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
 use litepost_relay::relay::meter::BUCKETS_SECONDS;
 use metrics::{
@@ -14,6 +14,7 @@ use metrics::{
 };
 use opentelemetry::KeyValue;
 use opentelemetry::metrics::Meter;
+use parking_lot::Mutex;
 
 /// What the semantic conventions name.
 const CONVENTIONS: [(&str, &str); 2] = [
@@ -34,12 +35,12 @@ impl<R> TeeRecorder<R> {
     }
 
     fn describe(&self, key: &KeyName, description: &SharedString) {
-        let mut known = self.descriptions.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.descriptions.lock();
         known.insert(key.as_str().to_owned(), description.to_string());
     }
 
     fn description(&self, key: &Key) -> String {
-        let known = self.descriptions.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = self.descriptions.lock();
         known.get(key.name()).cloned().unwrap_or_default()
     }
 }
@@ -129,7 +130,7 @@ struct TeeGauge {
 
 impl TeeGauge {
     fn change(&self, to: impl Fn(f64) -> f64) {
-        let mut now = self.now.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut now = self.now.lock();
         *now = to(*now);
         self.theirs.record(*now, &self.attributes);
     }

@@ -31,6 +31,7 @@ use axum::response::IntoResponse;
 use axum::routing::get;
 use litepost_store::clock::wall;
 use litepost_store::lanes::describe_holder;
+use litepost_store::text;
 use litepost_store::text::age;
 use litepost_store::text::size;
 use maud::{DOCTYPE, Markup, html};
@@ -220,7 +221,7 @@ fn field(name: &str, label: &str, value: &str, kind: &str) -> Markup {
 }
 
 fn facts(rows: &[(&str, String)]) -> Markup {
-    html! { dl { @for (name, value) in rows.iter().filter(|(_, value)| !value.is_empty()) { dt { (name) } dd { (parts::clip_to(value, FACT_CHARACTERS_MAX)) } } } }
+    html! { dl { @for (name, value) in rows.iter().filter(|(_, value)| !value.is_empty()) { dt { (name) } dd { (text::clip(value, FACT_CHARACTERS_MAX)) } } } }
 }
 
 pub(crate) fn when(ms: i64) -> String {

@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use litepost::platform::{FileId, file_id};
+use litepost::platform::{FileId, HeldLock, file_id, held_locks};
 
 /// Looks while watching.
 const LOOKS: u32 = 20;
@@ -75,8 +75,8 @@ pub fn holds_write_lock(database: &Path, pid: u32) -> bool {
     })
 }
 
-/// Returns the inode and process of a line that describes a lock of one kind.
-type LockParser = fn(&str) -> Option<(u64, u32)>;
+/// Selects the locks of one kind.
+type LockFilter = fn(&HeldLock) -> bool;
 
 /// The readers of each file, and the processes that cannot be inspected.
 fn scan_processes(shms: &[(usize, FileId)]) -> (BTreeSet<(usize, u32)>, BTreeSet<u32>) {
@@ -95,41 +95,34 @@ fn scan_processes(shms: &[(usize, FileId)]) -> (BTreeSet<(usize, u32)>, BTreeSet
     (found, closed)
 }
 
-/// The files of which a process holds a lock that `parse` accepts, as far as it may be looked into.
-fn locked_files(pid: u32, shms: &[(usize, FileId)], parse: LockParser) -> BTreeSet<usize> {
+/// The files of which a process holds a lock that `is_selected` accepts, as far as it may be looked into.
+fn locked_files(pid: u32, shms: &[(usize, FileId)], is_selected: LockFilter) -> BTreeSet<usize> {
     let process = Path::new("/proc").join(pid.to_string());
     let open = std::fs::read_dir(process.join("fd")).into_iter().flatten().flatten();
     let of = |fd: std::fs::DirEntry| {
         let opened = file_id(&fd.path()).ok()?;
         let (at, _) = shms.iter().find(|(_, shm)| *shm == opened)?;
         let told = std::fs::read_to_string(process.join("fdinfo").join(fd.file_name())).ok()?;
-        told.lines().filter_map(|line| line.strip_prefix("lock:")).find_map(parse).map(|_| *at)
+        told.lines().filter_map(|line| HeldLock::parse(line.strip_prefix("lock:")?)).find(is_selected).map(|_| *at)
     };
     open.filter_map(of).collect()
 }
 
 /// Who has such a lock on which file, by the system's list of locks.
-fn listed(shms: &[(usize, FileId)], parse: LockParser) -> BTreeSet<(usize, u32)> {
-    let text = std::fs::read_to_string("/proc/locks").unwrap_or_default();
+fn listed(shms: &[(usize, FileId)], is_selected: LockFilter) -> BTreeSet<(usize, u32)> {
     let file = |inode| shms.iter().find(|(_, shm)| shm.inode == inode).map(|(at, _)| *at);
-    text.lines().filter_map(parse).filter_map(|(inode, pid)| Some((file(inode)?, pid))).collect()
+    held_locks().into_iter().filter(is_selected).filter_map(|lock| Some((file(lock.inode)?, lock.pid?))).collect()
 }
 
-/// Inode and process of a reader's lock: `1: POSIX  ADVISORY  READ 5546 fe:00:10896646 124 124`.
-fn reader(line: &str) -> Option<(u64, u32)> {
-    parse_lock(line, "READ", |first, last| READ_LOCKS.contains(&first) && READ_LOCKS.contains(&last))
+fn reader(lock: &HeldLock) -> bool {
+    !lock.is_exclusive
+        && READ_LOCKS.contains(&lock.first_byte)
+        && lock.last_byte.is_some_and(|last| READ_LOCKS.contains(&last))
 }
 
-/// The same for the write lock. The kernel merges it with the locks on the following bytes.
-fn writer(line: &str) -> Option<(u64, u32)> {
-    parse_lock(line, "WRITE", |first, _| first == WRITE_LOCK)
-}
-
-fn parse_lock(line: &str, expected_mode: &str, accepts_range: fn(u64, u64) -> bool) -> Option<(u64, u32)> {
-    let words: Vec<&str> = line.split_whitespace().collect();
-    let [_, "POSIX" | "OFDLCK", _, mode, pid, place, first, last] = words.as_slice() else { return None };
-    let is_match = *mode == expected_mode && accepts_range(first.parse().ok()?, last.parse().ok()?);
-    is_match.then_some((place.rsplit(':').next()?.parse().ok()?, pid.parse().ok()?))
+/// The kernel merges the write lock with the locks on the following bytes.
+fn writer(lock: &HeldLock) -> bool {
+    lock.is_exclusive && lock.first_byte == WRITE_LOCK
 }
 
 #[cfg(test)]
@@ -138,7 +131,8 @@ mod tests {
 
     #[test]
     fn only_readers_locks_count() {
-        assert_eq!(reader("1: POSIX  ADVISORY  READ 5546 fe:00:10896646 124 124"), Some((10_896_646, 5_546)));
+        let is_reader = |line| HeldLock::parse(line).as_ref().is_some_and(reader);
+        assert!(is_reader("1: POSIX  ADVISORY  READ 5546 fe:00:10896646 124 124"));
         for other in [
             "1: POSIX  ADVISORY  READ 5546 fe:00:10896646 128 128",
             "1: POSIX  ADVISORY  WRITE 5546 fe:00:10896646 124 124",
@@ -146,7 +140,7 @@ mod tests {
             "1: -> POSIX  ADVISORY  READ 5546 fe:00:10896646 124 124",
             "",
         ] {
-            assert_eq!(reader(other), None, "{other}");
+            assert!(!is_reader(other), "{other}");
         }
     }
 }

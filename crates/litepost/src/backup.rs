@@ -24,8 +24,8 @@ use crate::incarnation;
 use crate::integrity::{self, IntegrityCheckMode};
 use crate::location::{beside, directory};
 use crate::log::meta;
-use litepost_store::operations::{AuditAttribution, EpochChangeReport, Operator};
 use crate::{platform, schema};
+use litepost_store::operations::{AuditAttribution, EpochChangeReport, Operator};
 
 /// What a backup holds.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]

@@ -7,9 +7,10 @@
 mod result_slots;
 mod transaction;
 
+use parking_lot::{Condvar, Mutex};
 use std::collections::VecDeque;
 use std::path::Path;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -67,7 +68,7 @@ impl GroupWriter {
     /// Writes one event; it is committed when this returns. Blocks: from async code use [`GroupWriter::submit`].
     pub fn enqueue(&self, event: NewEvent) -> EnqueueResult {
         let shared = &self.owner.shared;
-        let mut state = shared.lock();
+        let mut state = shared.state.lock();
         let Some(connection) = state.connection.take() else {
             let pending = state.push(event);
             drop(state);
@@ -91,7 +92,7 @@ impl GroupWriter {
     /// call [`PendingEnqueue::wait`]. Dropping it does not cancel the write.
     pub fn submit(&self, event: NewEvent) -> PendingEnqueue {
         let shared = &self.owner.shared;
-        let mut state = shared.lock();
+        let mut state = shared.state.lock();
         let pending = state.push(event);
         // Whoever writes now sees to it himself.
         let free = state.connection.is_some();
@@ -112,7 +113,7 @@ struct WriterThreadGuard {
 
 impl Drop for WriterThreadGuard {
     fn drop(&mut self) {
-        self.shared.lock().closed = true;
+        self.shared.state.lock().closed = true;
         self.shared.work.notify_all();
         if let Some(thread) = self.thread.take() {
             // A panic of the thread has answered its events already.
@@ -165,15 +166,10 @@ impl GroupQueueState {
 }
 
 impl SharedGroupQueue {
-    fn lock(&self) -> MutexGuard<'_, GroupQueueState> {
-        // The state is whole between any two statements that hold the lock.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// The thread: writes what is queued whenever nobody else does.
     fn serve(&self) {
         loop {
-            let mut state = self.lock();
+            let mut state = self.state.lock();
             let connection = loop {
                 if !state.queue.is_empty() {
                     if let Some(connection) = state.connection.take() {
@@ -182,7 +178,7 @@ impl SharedGroupQueue {
                 } else if state.closed {
                     return;
                 }
-                state = self.work.wait(state).unwrap_or_else(PoisonError::into_inner);
+                self.work.wait(&mut state);
             };
             drop(state);
             let mut turn = ConnectionGuard { shared: self, connection: Some(connection) };
@@ -197,7 +193,7 @@ impl SharedGroupQueue {
         events.clear();
         let mut quiet_since = None;
         loop {
-            let mut state = self.lock();
+            let mut state = self.state.lock();
             let GroupQueueState { queue, company, patience, closed, .. } = &mut *state;
             let Some(group) = queue.front_mut() else { return false };
             if !group.events.is_empty() {
@@ -243,7 +239,7 @@ impl ConnectionGuard<'_> {
         let began = clock::mono();
         let answers = transaction.end();
         let took = clock::mono() - began;
-        let mut state = self.shared.lock();
+        let mut state = self.shared.state.lock();
         state.company = answers.len() + state.queue.iter().map(|group| group.taken).sum::<usize>();
         state.patience = (took / PATIENCE_OF_COMMIT).min(PATIENCE_MAX);
         // To wake many threads takes as long as to write their events. Whoever is awake first writes meanwhile.
@@ -258,7 +254,7 @@ impl ConnectionGuard<'_> {
 impl Drop for ConnectionGuard<'_> {
     fn drop(&mut self) {
         let Some(connection) = self.connection.take() else { return };
-        let mut state = self.shared.lock();
+        let mut state = self.shared.state.lock();
         state.connection = Some(connection);
         let more = !state.queue.is_empty() || state.closed;
         drop(state);
@@ -276,7 +272,7 @@ struct CommitGuard<'a> {
 
 impl<'a> CommitGuard<'a> {
     fn first(shared: &'a SharedGroupQueue) -> Option<Self> {
-        let seats = Arc::clone(&shared.lock().queue.front()?.seats);
+        let seats = Arc::clone(&shared.state.lock().queue.front()?.seats);
         Some(Self { shared, seats })
     }
 }
@@ -284,7 +280,7 @@ impl<'a> CommitGuard<'a> {
 impl Drop for CommitGuard<'_> {
     fn drop(&mut self) {
         // Answered already, unless there was a panic: then nobody else is to join.
-        let mut state = self.shared.lock();
+        let mut state = self.shared.state.lock();
         if state.queue.front().is_some_and(|group| Arc::ptr_eq(&group.seats, &self.seats)) {
             state.queue.pop_front();
         }
@@ -323,7 +319,7 @@ mod tests {
             false
         };
         {
-            let mut state = writer.owner.shared.lock();
+            let mut state = writer.owner.shared.state.lock();
             (state.company, state.patience) = (4, Duration::from_secs(3_600));
             state.connection.as_mut().unwrap().commit_hook(Some(count)).unwrap();
         }
@@ -333,7 +329,7 @@ mod tests {
             }
         });
         assert_eq!(commits.load(Ordering::SeqCst), 1);
-        let state = writer.owner.shared.lock();
+        let state = writer.owner.shared.state.lock();
         assert!(state.company == 4 && state.patience <= PATIENCE_MAX, "{state:?}");
     }
 
@@ -341,7 +337,7 @@ mod tests {
     fn nobody_is_waited_for_when_the_last_handle_goes() {
         let (_folder, writer) = writer();
         let pending = {
-            let mut state = writer.owner.shared.lock();
+            let mut state = writer.owner.shared.state.lock();
             (state.company, state.patience) = (4, Duration::from_secs(3_600));
             state.push(event())
         };
@@ -353,7 +349,7 @@ mod tests {
     fn a_group_that_is_left_in_the_middle_is_answered_and_rolled_back_and_the_next_one_is_written() {
         let (_folder, writer) = writer();
         let shared = &writer.owner.shared;
-        let connection = shared.lock().connection.take();
+        let connection = shared.state.lock().connection.take();
         let first = writer.submit(event());
         let mut turn = ConnectionGuard { shared, connection };
         {

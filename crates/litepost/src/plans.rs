@@ -15,14 +15,14 @@ use rusqlite::Connection;
 use rusqlite::trace::{TraceEvent, TraceEventCodes};
 
 use crate::connection::{AccessMode, ConnectionOptions};
-use litepost_store::dead::DeadFilter;
 use crate::lanes::receipts::ReceiptPlan;
 use crate::lanes::{CheckpointMode, LaneStore, LeaseClaim, LeaseResponse, RetentionPolicy, StartPosition};
 use crate::log::LogReader;
 use crate::log::scan::LogScanner;
-use litepost_store::operations::{AuditAttribution, OperationScope, Operator, RewindTo};
 use crate::snapshot::SqliteSnapshot;
-use crate::{NewEvent, enqueue, schema, SqliteStore};
+use crate::{NewEvent, SqliteStore, enqueue, schema};
+use litepost_store::dead::DeadFilter;
+use litepost_store::operations::{AuditAttribution, OperationScope, Operator, RewindTo};
 use litepost_store::status;
 
 const D: &str = "shop.audit";

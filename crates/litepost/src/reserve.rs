@@ -10,7 +10,8 @@ use std::fs::File;
 use std::hash::{BuildHasher as _, RandomState};
 use std::io::{self, Seek as _, SeekFrom, Write as _};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::platform;
 
@@ -145,7 +146,7 @@ impl DiskReserve {
 }
 
 fn lock_sizes_by_path() -> MutexGuard<'static, BTreeMap<PathBuf, ReserveSize>> {
-    SIZES.lock().unwrap_or_else(PoisonError::into_inner)
+    SIZES.lock()
 }
 
 /// Zeros would take no space on a file system that compresses.

@@ -42,10 +42,10 @@ fn key_file(text: &str) -> Result<(String, PathBuf), String> {
 pub(crate) fn run(command: &DecryptCommand) -> Result<(), CommandError> {
     let mut keys = BTreeMap::new();
     for (id, file) in &command.keys {
-        let text = std::fs::read_to_string(file).map_err(|error| {
+        let text = crate::secret_file::read(file).map_err(|error| {
             CommandError::user(format!("{} cannot be read: {error}", file.display()), "check the path after the =")
         })?;
-        let key = EncryptionKey::parse(&text.trim_start_matches('\u{feff}').into()).map_err(|error| {
+        let key = EncryptionKey::parse(&text.into()).map_err(|error| {
             CommandError::user(format!("{}: {error}", file.display()), "check the contents of the key file")
         })?;
         keys.insert(id.clone(), key);

@@ -10,10 +10,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
-use litepost_store::lanes::DestinationFilter;
 use litepost_relay::config::{Config, parse_duration};
 use litepost_relay::relay::{DestinationConfig, RelayConfig, SourceConfig};
 use litepost_store::health::DEFAULT_FRESHNESS_MS;
+use litepost_store::lanes::DestinationFilter;
 use litepost_web::{AccessToken, AdminListener, ConfigView, Heartbeat, MetricsRecorder, ServedOutbox, WebError};
 use opentelemetry::metrics::Meter;
 use tokio::task::JoinHandle;
@@ -187,7 +187,7 @@ fn routing(destination: &DestinationConfig) -> DestinationFilter {
 
 fn token(file: Option<&Path>, config: &Config) -> Result<Option<AccessToken>, CommandError> {
     let text = if let Some(path) = file {
-        Some(std::fs::read_to_string(path).map_err(|error| {
+        Some(crate::secret_file::read(path).map_err(|error| {
             CommandError::user(format!("{}: {error}", path.display()), "name a file that holds the token")
         })?)
     } else {

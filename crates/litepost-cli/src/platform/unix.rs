@@ -9,6 +9,8 @@ use std::process::{Child, ExitStatus};
 use std::time::Duration;
 
 use litepost::platform::process_name;
+use procfs_core::FromRead as _;
+use procfs_core::process::Stat;
 use rustix::process::{Pid, Signal, kill_process};
 use sd_notify::NotifyState;
 use tokio::signal::unix::{self, SignalKind, signal};
@@ -150,22 +152,17 @@ fn is_run_command(pid: u32) -> bool {
     application.is_none_or(<[u8]>::is_empty)
 }
 
+/// SIGHUP in a process's signal masks.
+const HANGUP_BIT: u64 = 1 << (Signal::HUP.as_raw() - 1);
+
 /// Whether the process has installed a handler for SIGHUP. False without `/proc`.
 fn handles_hangup(pid: u32) -> bool {
-    mask_contains(pid, "SigCgt:", Signal::HUP)
+    Stat::from_file(format!("/proc/{pid}/stat")).is_ok_and(|stat| stat.sigcatch & HANGUP_BIT != 0)
 }
 
 /// Whether this process ignores SIGHUP. False without `/proc`.
 pub(crate) fn ignores_hangup() -> bool {
-    mask_contains(std::process::id(), "SigIgn:", Signal::HUP)
-}
-
-/// Whether `signal` is in the mask that follows `mask_label` in `/proc/PID/status`.
-fn mask_contains(pid: u32, mask_label: &str, signal: Signal) -> bool {
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
-    let mask = status.lines().find_map(|line| u128::from_str_radix(line.strip_prefix(mask_label)?.trim(), 16).ok());
-    let signal_bit = 1 << (signal.as_raw() - 1);
-    mask.is_some_and(|mask| mask & signal_bit != 0)
+    Stat::from_file("/proc/self/stat").is_ok_and(|stat| stat.sigignore & HANGUP_BIT != 0)
 }
 
 pub(crate) fn request_reload(pid: u32) -> io::Result<()> {

@@ -20,9 +20,6 @@ use crate::outbox::Outbox;
 /// The delay after a temporary failure.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
-/// Log filters select these messages by this name.
-const LOG_TARGET: &str = "litepost_engine::dispatcher::tasks";
-
 #[derive(Clone)]
 pub(super) struct ReassignmentTask {
     pub(super) outbox: Arc<dyn Outbox>,
@@ -51,7 +48,7 @@ impl ReassignmentTask {
         // Unless the lanes were found unused, their holders are asked to hand them over.
         let asks_holders = self.unused_lanes.is_none();
         if asks_holders {
-            tracing::info!(target: LOG_TARGET, %destination, "changing the lanes; all of them wait until the running calls have finished");
+            tracing::info!(%destination, "changing the lanes; all of them wait until the running calls have finished");
         }
 
         let task = self.clone();
@@ -67,7 +64,7 @@ impl ReassignmentTask {
                 // Nothing differs if another relay has made the change, or if an interrupted one was undone.
                 if old_lane_count != new_lane_count || reordered {
                     let new_assignment = configured_assignment_of(&self.destination);
-                    tracing::info!(target: LOG_TARGET, %destination, from = old_lane_count, to = new_lane_count, ordering = new_assignment.ordering.as_str(), priority = new_assignment.priority.to_text(), "reassigned lanes");
+                    tracing::info!(%destination, from = old_lane_count, to = new_lane_count, ordering = new_assignment.ordering.as_str(), priority = new_assignment.priority.to_text(), "reassigned lanes");
                 }
             }
             // An event was blocked during the handover. The next registration finds that.
@@ -77,7 +74,7 @@ impl ReassignmentTask {
                 let is_new_error =
                     self.memory.with_assignment(&self.destination, |tracker| tracker.mark_refused(&error));
                 if is_new_error {
-                    tracing::error!(target: LOG_TARGET, %destination, %error, "cannot register the destination");
+                    tracing::error!(%destination, %error, "cannot register the destination");
                 }
             }
             Err(error) => {
@@ -119,7 +116,7 @@ impl ReassignmentTask {
                 .lanes()
                 .and_then(|mut store| store.note_stalled(&self.destination.name, &explain(error)));
             if let Err(error) = write_result {
-                tracing::warn!(target: LOG_TARGET, %error, "cannot record the destination's state");
+                tracing::warn!(%error, "cannot record the destination's state");
             }
         }
     }

@@ -1,6 +1,6 @@
 //! Loads the stored state of a lane when its lease is taken.
 
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
 use litepost_core::pipeline::LaneState;
 use litepost_core::{Millis, Pipeline, Seq, StopReason, Unavailable};
@@ -55,7 +55,7 @@ impl InitialLaneState {
             positions.insert_range(self.last_confirmed.next(), filter_change_seq);
         }
 
-        *self.passed_positions.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(positions);
+        *self.passed_positions.lock() = Arc::new(positions);
     }
 }
 

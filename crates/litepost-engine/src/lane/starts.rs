@@ -3,12 +3,13 @@
 //! Invariants: a relay requests a lane only after its own handler has started. A holder only reports a failed start, and releases
 //! the lane only on request.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use litepost_core::{Millis, Outcome, Unavailable, UnavailableKind};
 use litepost_store::lanes::Lease;
 use litepost_store::lease::{cannot_start, holder_that_cannot_start, may_request};
 use litepost_store::routing::has_other_filter;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::LaneTask;
 use crate::extra::ProgramKind;
@@ -50,7 +51,7 @@ impl HandlerStarts {
     }
 
     fn state(&self) -> MutexGuard<'_, HandlerStartState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 
@@ -94,7 +95,7 @@ impl Default for StartFailureFlag {
 
 impl StartFailureFlag {
     fn replace(&self, value: Option<bool>) -> Option<bool> {
-        std::mem::replace(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner), value)
+        std::mem::replace(&mut self.0.lock(), value)
     }
 }
 

@@ -3,9 +3,9 @@
 //! Two events can share a hash, so each ledger occurrence settles one event, at another position only if the event can have moved.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, PoisonError};
 
 use litepost_core::{Event, Seq};
+use parking_lot::Mutex;
 
 use super::hash::{HashPrefix, hash_prefix, parse_hash_prefix};
 
@@ -61,7 +61,7 @@ impl AppliedHashes {
             return hash_matches.count() > 0;
         }
 
-        let mut claims = self.claims.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut claims = self.claims.lock();
         let available_matches =
             hash_matches.filter(|(index, _)| claims.get(index).is_none_or(|claimant| *claimant == event.seq));
         let candidates = available_matches.filter(|&(_, &(_, seq, position_match))| match position_match {

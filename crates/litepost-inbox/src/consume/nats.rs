@@ -6,7 +6,7 @@
 
 use std::collections::VecDeque;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_nats::HeaderMap;
@@ -15,6 +15,7 @@ use async_nats::jetstream::consumer::{AckPolicy, Config, PullConsumer};
 use async_nats::jetstream::stream::RetentionPolicy;
 use async_nats::jetstream::{AckKind, Context, Message as Delivery};
 use futures_util::{FutureExt as _, StreamExt as _};
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::failure::SourceError;
@@ -142,7 +143,7 @@ impl Nats {
             match timeout(2 * REQUEST_MAX, request.next()).await {
                 Ok(Some(Ok(delivery))) => {
                     if self.received.is_empty() {
-                        *self.renewed.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
+                        *self.renewed.lock() = Instant::now();
                     }
                     self.received.push_back(delivery);
                 }
@@ -216,13 +217,13 @@ impl MessageSource for Nats {
         let (client, renewed) = (self.context.client(), Arc::clone(&self.renewed));
         Some(Box::pin(async move {
             loop {
-                let last = *renewed.lock().unwrap_or_else(PoisonError::into_inner);
+                let last = *renewed.lock();
                 sleep_until(last + every).await;
                 for reply in &replies {
                     // At worst the message is redelivered, and found to be a duplicate.
                     let _ = client.publish(reply.clone(), AckKind::Progress.into()).await;
                 }
-                *renewed.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
+                *renewed.lock() = Instant::now();
             }
         }))
     }

@@ -7,9 +7,10 @@ use std::convert::Infallible;
 use std::future::{Ready, ready};
 use std::io;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_postgres::tls::{ChannelBinding, TlsConnect, TlsStream};
 use tokio_postgres::{Client, Error};
@@ -20,7 +21,7 @@ pub(super) async fn is_direct(client: &Client) -> Result<bool, Error> {
     // socket and TLS, so that request is never sent.
     let recorder = RecordingStream::default();
     client.cancel_token().cancel_query_raw(recorder.clone(), recorder.clone()).await?;
-    let cancel_request = recorder.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
+    let cancel_request = recorder.0.lock().clone();
 
     let serving_pid: i32 = client.query_typed_one("SELECT pg_catalog.pg_backend_pid()", &[]).await?.try_get(0)?;
     // The request ends with the process id and a key, four bytes each.
@@ -41,7 +42,7 @@ impl AsyncRead for RecordingStream {
 
 impl AsyncWrite for RecordingStream {
     fn poll_write(self: Pin<&mut Self>, _: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).extend_from_slice(bytes);
+        self.0.lock().extend_from_slice(bytes);
         Poll::Ready(Ok(bytes.len()))
     }
 

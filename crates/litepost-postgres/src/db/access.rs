@@ -2,12 +2,13 @@
 //!
 //! Invariant: whatever tells one outbox from another is set again in every transaction.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use litepost_store::clock;
 use litepost_store::quote::postgres_literal;
+use parking_lot::Mutex;
 
 use super::ConnectFn;
 use super::pool::ConnectionPool;
@@ -67,7 +68,7 @@ impl DatabaseAccess {
 
     /// The statement that limits each wait for a lock.
     pub(crate) fn lock_timeout_sql(&self) -> String {
-        let short_lock_timeout_until = *self.short_lock_timeout_until.lock().unwrap_or_else(PoisonError::into_inner);
+        let short_lock_timeout_until = *self.short_lock_timeout_until.lock();
         let timed_out_recently = short_lock_timeout_until.is_some_and(|until| clock::instant() < until);
         let timeout = if timed_out_recently { SHORT_LOCK_TIMEOUT } else { LOCK_TIMEOUT };
         format!("SET LOCAL lock_timeout = {}", timeout.as_millis())
@@ -77,8 +78,7 @@ impl DatabaseAccess {
     pub(super) fn note_lock_timeout(&self, sent_at: Instant) {
         let now = clock::instant();
         if now.duration_since(sent_at) >= LOCK_TIMEOUT {
-            *self.short_lock_timeout_until.lock().unwrap_or_else(PoisonError::into_inner) =
-                Some(now + SHORT_TIMEOUT_PERIOD);
+            *self.short_lock_timeout_until.lock() = Some(now + SHORT_TIMEOUT_PERIOD);
         }
     }
 }

@@ -6,8 +6,9 @@
 use std::collections::HashMap;
 use std::fmt::Write as _;
 use std::sync::mpsc::{self, Sender};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
+
+use parking_lot::{Mutex, MutexGuard};
 
 use super::{Db, TextRow};
 
@@ -27,7 +28,7 @@ struct BatchedCall {
 
 impl CallBatches {
     fn lock_waiting_calls(&self) -> MutexGuard<'_, HashMap<(u64, &'static str), Vec<BatchedCall>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -5,10 +5,11 @@
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, Condvar, LazyLock, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
 use litepost_store::clock;
+use parking_lot::{Condvar, Mutex};
 
 use super::ConnectFn;
 use super::batch::CallBatches;
@@ -148,19 +149,15 @@ impl PoolState {
 impl ConnectionPool {
     /// The pool of this process for `server`.
     pub(super) fn for_server(server: &str) -> Arc<Self> {
-        Arc::clone(POOLS.lock().unwrap_or_else(PoisonError::into_inner).entry(server.to_owned()).or_default())
-    }
-
-    fn lock_state(&self) -> MutexGuard<'_, PoolState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        Arc::clone(POOLS.lock().entry(server.to_owned()).or_default())
     }
 
     pub(super) fn sequencer_count(&self, login: u64) -> usize {
-        self.lock_state().logins.get(&login).map_or(0, |login| login.sequencer_count)
+        self.state.lock().logins.get(&login).map_or(0, |login| login.sequencer_count)
     }
 
     pub(super) fn add_handle(&self, login: u64, purpose: ConnectionPurpose) {
-        let mut state = self.lock_state();
+        let mut state = self.state.lock();
         let login = state.logins.entry(login).or_default();
         login.handle_count += 1;
         login.sequencer_count += usize::from(purpose == ConnectionPurpose::Sequencing);
@@ -168,7 +165,7 @@ impl ConnectionPool {
 
     /// Records that a database handle, which borrowed connections as `login`, was dropped.
     pub(super) fn remove_handle(&self, login: u64, purpose: ConnectionPurpose) {
-        let mut state = self.lock_state();
+        let mut state = self.state.lock();
         state.logins.entry(login).and_modify(|login| {
             login.handle_count -= 1;
             login.sequencer_count -= usize::from(purpose == ConnectionPurpose::Sequencing);
@@ -184,13 +181,13 @@ impl ConnectionPool {
 
     /// Replaces the connections of `login`.
     pub(super) fn retire_connections(&self, login: u64) {
-        self.lock_state().retire_connections(login);
+        self.state.lock().retire_connections(login);
         self.availability_changed.notify_all();
     }
 
     /// Whether the pool has given up `runtime`, because one of its connections was lost.
     pub(super) fn has_retired(&self, runtime: &Arc<ConnectionRuntime>) -> bool {
-        self.lock_state().runtime.as_ref().is_none_or(|current| !Arc::ptr_eq(current, runtime))
+        self.state.lock().runtime.as_ref().is_none_or(|current| !Arc::ptr_eq(current, runtime))
     }
 
     /// Stops using the async `runtime` and all connections that run on it. The runtime is dropped with the last of
@@ -200,7 +197,7 @@ impl ConnectionPool {
             return;
         }
 
-        let mut state = self.lock_state();
+        let mut state = self.state.lock();
         state.runtime = None;
         state.idle = Vec::new();
         // A new generation keeps lent connections from returning to the pool.
@@ -210,7 +207,7 @@ impl ConnectionPool {
 
     /// Makes commands fail at once for a moment, so that a health check reports the silence and does not wait in it.
     pub(super) fn note_silence(&self) {
-        self.lock_state().unresponsive_until = Some(clock::instant() + SILENT_FOR);
+        self.state.lock().unresponsive_until = Some(clock::instant() + SILENT_FOR);
     }
 
     /// Waits for room in the pool, and lends an idle or new connection of `login`, a role in a database.
@@ -221,7 +218,7 @@ impl ConnectionPool {
         connect: &ConnectFn,
     ) -> Result<BorrowedConnection, String> {
         let requested_at = clock::instant();
-        let mut state = self.lock_state();
+        let mut state = self.state.lock();
         // Commands fail at once while the server is unresponsive, so that a health check reports that without hanging.
         if purpose == ConnectionPurpose::Command && state.unresponsive_until.is_some_and(|until| requested_at < until) {
             return Err(SILENT_SERVER_MESSAGE.to_owned());
@@ -237,10 +234,7 @@ impl ConnectionPool {
             if is_admitted || now >= requested_at + WAIT_MAX {
                 break is_admitted;
             }
-            (state, _) = self
-                .availability_changed
-                .wait_timeout(state, PRIORITY_AFTER_WAITING / 4)
-                .unwrap_or_else(PoisonError::into_inner);
+            self.availability_changed.wait_for(&mut state, PRIORITY_AFTER_WAITING / 4);
         };
         state.waiters.remove(&ticket);
         self.availability_changed.notify_all();
@@ -273,7 +267,7 @@ impl ConnectionPool {
     /// Records that `login` has opened a connection, and stops reusing its others if they lead to another server.
     /// Returns the login's generation, a number that grows whenever its connections are retired.
     fn note_server(&self, login: u64, server_start: &str) -> u64 {
-        let mut state = self.lock_state();
+        let mut state = self.state.lock();
         state.unresponsive_until = None;
 
         // A server is recognised by its start time.
@@ -299,7 +293,7 @@ pub(super) struct BorrowedConnection {
 
 impl Drop for BorrowedConnection {
     fn drop(&mut self) {
-        let mut state = self.pool.lock_state();
+        let mut state = self.pool.state.lock();
         state.lent_count -= 1;
         state.lent_to_commands -= usize::from(self.purpose == ConnectionPurpose::Command);
         BORROWED_BY_THREAD.set(BORROWED_BY_THREAD.get().saturating_sub(1));

@@ -11,7 +11,6 @@ pub(super) type DotenvEntries = BTreeMap<String, Result<String, usize>>;
 /// References can double a value on every line.
 const VALUE_BYTES_MAX: usize = 1 << 20;
 
-const BYTE_ORDER_MARK: char = '\u{feff}';
 /// What decoding puts in place of invalid bytes.
 const REPLACEMENT_CHARACTER: char = '\u{fffd}';
 
@@ -22,9 +21,10 @@ const WITHOUT_ESCAPES: bool = false;
 /// Parses a file into each variable's value, or the number of its line if that is malformed. In references,
 /// `environment` overrides earlier lines.
 pub(super) fn parse(bytes: &[u8], environment: impl Fn(&str) -> Option<String>) -> DotenvEntries {
-    let text = decode_text(bytes).replace("\r\n", "\n").replace('\r', "\n");
+    // A byte order mark is removed, and selects the UTF-16 that Windows PowerShell writes.
+    let text = encoding_rs::UTF_8.decode(bytes).0.replace("\r\n", "\n").replace('\r', "\n");
     let mut entries = DotenvEntries::new();
-    let mut rest = text.trim_start_matches(BYTE_ORDER_MARK);
+    let mut rest = text.as_str();
     let mut line_number = 1;
 
     while !rest.is_empty() {
@@ -45,19 +45,6 @@ pub(super) fn parse(bytes: &[u8], environment: impl Fn(&str) -> Option<String>) 
         rest = next_lines;
     }
     entries
-}
-
-/// Decodes UTF-8, or UTF-16 with a byte order mark, which Windows PowerShell writes.
-fn decode_text(bytes: &[u8]) -> String {
-    let decode_unit: fn([u8; 2]) -> u16 = match bytes {
-        [0xff, 0xfe, ..] => u16::from_le_bytes,
-        [0xfe, 0xff, ..] => u16::from_be_bytes,
-        _ => return String::from_utf8_lossy(bytes).into_owned(),
-    };
-
-    let (byte_pairs, _) = bytes.as_chunks::<2>();
-    let code_units: Vec<u16> = byte_pairs.iter().copied().map(decode_unit).collect();
-    String::from_utf16_lossy(&code_units)
 }
 
 fn is_blank(character: char) -> bool {

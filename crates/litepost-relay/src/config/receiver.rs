@@ -2,7 +2,6 @@
 //!
 //! Invariants: the hash is stored, so its input must never change; no credential and no value of a variable goes into it.
 
-use std::fmt::Write as _;
 use std::sync::Arc;
 
 use litepost_engine::extra::{ExtraSettings, SuccessionPolicy};
@@ -66,10 +65,7 @@ pub(super) fn attach(
         |key: &str| target.connection.iter().find(|entry| entry.key == key)?.node.as_ref().map(stable_address_value);
     let address: Vec<Json> = ADDRESS.iter().filter_map(|key| Some(json!([key, address_value(key)?]))).collect();
     let digest = ring::digest::digest(&ring::digest::SHA256, json!([kind.name, start, address]).to_string().as_bytes());
-    let hash = digest.as_ref().iter().take(16).fold(String::new(), |mut hash, byte| {
-        let _ = write!(hash, "{byte:02x}");
-        hash
-    });
+    let hash = hex::encode(&digest.as_ref()[..16]);
 
     // A reload detects changed settings by the fingerprint.
     let continues_predecessor = succession == Some(SuccessionPolicy::Continue);

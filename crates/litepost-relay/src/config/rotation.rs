@@ -4,11 +4,12 @@
 //! a refused login in many ways, so any unavailability counts; a denial only shortens the wait between two reads.
 //! Invariants: a secret that cannot be read or used leaves the current one in place; no value reaches a message.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use litepost_connect::mask;
 use litepost_core::{Millis, Outcome, Unavailable, UnavailableKind};
+use parking_lot::Mutex;
 
 use super::reader::{TomlEntry, TomlNode, TomlValue, table_of};
 use super::secret_source::SecretReference;
@@ -70,26 +71,22 @@ struct RotationState {
 }
 
 impl RotatingSecrets {
-    fn lock_state(&self) -> MutexGuard<'_, RotationState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn current_factory(&self) -> Arc<dyn SinkFactory> {
-        Arc::clone(&self.lock_state().factory)
+        Arc::clone(&self.state.lock().factory)
     }
 
     /// Requests a refresh of the secrets. Of several failures, the one with the shortest interval counts.
     fn record_failure(&self, kind: UnavailableKind) {
         let interval_ms =
             if kind == UnavailableKind::Denied { REFRESH_AFTER_DENIAL_MS } else { REFRESH_AFTER_FAILURE_MS };
-        let mut state = self.lock_state();
+        let mut state = self.state.lock();
         state.refresh_interval_ms =
             Some(state.refresh_interval_ms.map_or(interval_ms, |previous_ms| previous_ms.min(interval_ms)));
     }
 
     /// Claims a refresh if one is due and none is running. After `true`, the caller must call [`Self::refresh`].
     fn try_begin_refresh(&self) -> bool {
-        let mut state = self.lock_state();
+        let mut state = self.state.lock();
         // A failed call requests a refresh by setting `refresh_interval_ms`. Beginning one consumes that request.
         let is_due = |interval_ms| {
             state.refreshed_at.is_none_or(|refreshed_at| clock::mono().since(refreshed_at) >= interval_ms)
@@ -105,10 +102,10 @@ impl RotatingSecrets {
 
     /// Reads the secrets again, and replaces the factory if they have changed. Blocks while commands run.
     fn refresh(&self) {
-        let mut settings = self.lock_state().settings.clone();
+        let mut settings = self.state.lock().settings.clone();
         let rebuild_result = self.rebuild_factory(&mut settings);
 
-        let mut state = self.lock_state();
+        let mut state = self.state.lock();
         state.is_refreshing = false;
         state.refreshed_at = Some(clock::mono());
 

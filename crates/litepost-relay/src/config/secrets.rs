@@ -22,7 +22,7 @@ pub(crate) fn from_file(path: &Path) -> Result<String, String> {
     std::fs::File::open(path)
         .and_then(|file| file.take(BYTES_MAX + 1).read_to_end(&mut bytes))
         .map_err(|error| format!("cannot read the secret file {}: {error}", path.display()))?;
-    text(bytes).map_err(|why| format!("the secret file {} {why}", path.display()))
+    text(&bytes).map_err(|why| format!("the secret file {} {why}", path.display()))
 }
 
 /// A credential that systemd gave the service.
@@ -71,18 +71,20 @@ pub(crate) fn from_command(command: &str, folder: &Path) -> Result<String, Strin
         return Err(format!("the secret command {command:?} failed: {status}"));
     }
     let bytes = read.map_err(|error| format!("cannot read the output of the secret command {command:?}: {error}"))?;
-    text(bytes).map_err(|why| format!("the output of the secret command {command:?} {why}"))
+    text(&bytes).map_err(|why| format!("the output of the secret command {command:?} {why}"))
 }
 
-fn text(bytes: Vec<u8>) -> Result<String, &'static str> {
+fn text(bytes: &[u8]) -> Result<String, &'static str> {
     if u64::try_from(bytes.len()).unwrap_or(u64::MAX) > BYTES_MAX {
         return Err("is larger than 1 MiB");
     }
-    let mut text = String::from_utf8(bytes).map_err(|_| "is not valid UTF-8")?;
-    // Some Windows editors start a file with a byte order mark.
-    if text.starts_with('\u{feff}') {
-        text.remove(0);
+
+    let (text, _, has_errors) = encoding_rs::UTF_8.decode(bytes);
+    if has_errors {
+        return Err("is not valid UTF-8");
     }
+
+    let mut text = text.into_owned();
     if text.ends_with('\n') {
         text.pop();
         if text.ends_with('\r') {
@@ -117,7 +119,10 @@ mod tests {
         }
         std::fs::write(&path, "").unwrap();
         assert!(from_file(&path).unwrap_err().ends_with("token is empty"));
-        std::fs::write(&path, [0xff, 0xfe]).unwrap();
+        let from_powershell: Vec<u8> = "\u{feff}s3cret\r\n".encode_utf16().flat_map(u16::to_le_bytes).collect();
+        std::fs::write(&path, from_powershell).unwrap();
+        assert_eq!(from_file(&path).unwrap(), "s3cret");
+        std::fs::write(&path, b"caf\xe9").unwrap();
         assert!(from_file(&path).unwrap_err().ends_with("token is not valid UTF-8"));
         assert!(from_file(folder.path()).unwrap_err().contains("cannot read the secret file"));
         assert!(from_file(Path::new("/dev/zero")).unwrap_err().ends_with("is larger than 1 MiB"));

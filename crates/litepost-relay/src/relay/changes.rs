@@ -3,12 +3,13 @@
 //! Invariant: a failure here is logged once and retried, and never stops delivery.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use litepost::connection::{self, AccessMode};
 use litepost_replicate::Error;
 use litepost_replicate::changes::snapshot::{self, SnapshotStepOutcome};
 use litepost_replicate::changes::{self, CaptureDeclaration, CaptureReport, SchemaFollower};
+use parking_lot::Mutex;
 
 use super::connection::{FileConnection, SchemaMark};
 use super::unrouted::UnroutedRetention;
@@ -39,13 +40,9 @@ impl AppliedChanges {
 
     /// Whether `declaration` is the one that was last applied, and to this `schema`.
     fn matches(&self, declaration: &CaptureDeclaration, schema: &SchemaMark) -> bool {
-        self.lock().as_ref().is_some_and(|(applied_declaration, applied_schema)| {
+        self.0.lock().as_ref().is_some_and(|(applied_declaration, applied_schema)| {
             applied_declaration == declaration && applied_schema == schema
         })
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Option<(CaptureDeclaration, SchemaMark)>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -155,7 +152,7 @@ impl ChangeCapture {
         let report = follower.poll()?;
 
         if !self.applied_changes.matches(declaration, &file_connection.schema) {
-            *self.applied_changes.lock() = Some((declaration.clone(), file_connection.schema.clone()));
+            *self.applied_changes.0.lock() = Some((declaration.clone(), file_connection.schema.clone()));
         }
 
         // The poll has removed any old triggers, so the connection is no longer needed.

@@ -13,7 +13,7 @@ use super::notifier::FileNotifier;
 /// Waits for commits of other connections to some outbox files.
 pub struct CommitWatcher {
     /// The lock only keeps the type `Sync`.
-    hints: std::sync::Mutex<(mpsc::Receiver<()>, Vec<HintSubscription>)>,
+    hints: parking_lot::Mutex<(mpsc::Receiver<()>, Vec<HintSubscription>)>,
     /// Keeps the channel open when nothing is watched.
     _sender: mpsc::SyncSender<()>,
     recheck: RecheckBackoff,
@@ -40,7 +40,7 @@ impl CommitWatcher {
     /// nothing, since a write to the -wal is heard of before its commit can be seen. Whether it has found something. The next call
     /// looks on, since what was heard of may have been the commit behind that.
     pub fn wait<E>(&mut self, mut look: impl FnMut() -> Result<bool, E>) -> Result<bool, E> {
-        let (hints, _) = self.hints.get_mut().unwrap_or_else(std::sync::PoisonError::into_inner);
+        let (hints, _) = self.hints.get_mut();
         loop {
             if hints.recv_timeout(self.recheck.pause()).is_ok() {
                 self.recheck = RecheckBackoff::SOON;

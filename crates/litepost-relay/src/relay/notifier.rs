@@ -7,10 +7,11 @@
 use std::collections::HashMap;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
 use litepost_engine::{HintSubscription, IDLE_POLL, WriteHint};
 use notify::{Event, EventKind, RecommendedWatcher, RecursiveMode, Watcher, WatcherKind};
+use parking_lot::{Mutex, MutexGuard};
 
 /// The subscribers by directory, then by file name.
 #[derive(Default)]
@@ -39,9 +40,9 @@ impl FileNotifier {
     pub(super) fn watch(self: &Arc<Self>, path: &Path, hint: WriteHint) -> HintSubscription {
         let Some((directory, file_names)) = locate_database_files(path) else { return Box::new(()) };
 
-        let mut watched_directories = lock(&self.watched_directories);
+        let mut watched_directories = self.watched_directories.lock();
         for name in &file_names {
-            let mut subscribers = lock(&self.subscribers);
+            let mut subscribers = self.subscribers.lock();
             let hints_by_file = subscribers.0.entry(directory.clone()).or_default();
             hints_by_file.entry(name.clone()).or_default().push(Arc::clone(&hint));
         }
@@ -73,9 +74,9 @@ impl FileNotifier {
 
 impl Drop for FileWatch {
     fn drop(&mut self) {
-        let mut watched_directories = lock(&self.notifier.watched_directories);
+        let mut watched_directories = self.notifier.watched_directories.lock();
         let was_last_subscriber =
-            lock(&self.notifier.subscribers).remove(&self.directory, &self.file_names, &self.hint);
+            self.notifier.subscribers.lock().remove(&self.directory, &self.file_names, &self.hint);
 
         if was_last_subscriber {
             watched_directories.remove(&self.directory);
@@ -119,10 +120,6 @@ impl WatchSubscribers {
     }
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// Starts the file system watcher. Returns `None` if the system has no usable one; subscribers then only poll.
 fn start_watcher(subscribers: Arc<Mutex<WatchSubscribers>>) -> Option<RecommendedWatcher> {
     // kqueue opens the files that it watches. Another crate in the same program can select it on macOS.
@@ -132,7 +129,7 @@ fn start_watcher(subscribers: Arc<Mutex<WatchSubscribers>>) -> Option<Recommende
 
     let watcher = notify::recommended_watcher(move |event: notify::Result<Event>| {
         if let Ok(event) = event {
-            lock(&subscribers).notify_of(&event);
+            subscribers.lock().notify_of(&event);
         }
     });
     watcher
@@ -175,7 +172,7 @@ mod tests {
         ["other.log", "a.db-wal", "b.db-wal"].into_iter().for_each(write);
         assert_eq!(hints.recv_timeout(Duration::from_secs(60)), Ok("b.db"));
         drop(second);
-        assert!(lock(&notifier.watched_directories).is_empty() && lock(&notifier.subscribers).0.is_empty());
+        assert!(notifier.watched_directories.lock().is_empty() && notifier.subscribers.lock().0.is_empty());
 
         let _again = subscribe("a.db");
         write("a.db-wal");

@@ -4,7 +4,7 @@
 //! the head, and that wakes the reader. Connections reopen by themselves, so a restart of the server closes nothing here.
 
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use litepost_core::Seq;
 use litepost_engine::{
@@ -14,6 +14,7 @@ use litepost_engine::{
 use litepost_postgres::{EnqueueLimit, IntakeBacklog, PostgresStore, Sequencer};
 use litepost_store::lanes::StartPosition;
 use litepost_store::{LaneWrite, Store, StoreError};
+use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use super::config::OutboxConfig;
@@ -117,7 +118,7 @@ fn on_sequenced(
         }
 
         match &error {
-            None => outbox.reader_hint.lock().unwrap_or_else(PoisonError::into_inner).iter().for_each(|wake| wake()),
+            None => outbox.reader_hint.lock().iter().for_each(|wake| wake()),
             Some(_) if error == last_error => {}
             Some(error) => {
                 tracing::warn!(database = outbox.store.id(), error, "cannot move events to the log; retrying");
@@ -142,7 +143,7 @@ impl Outbox for PostgresOutbox {
     }
 
     fn watch(&self, hint: WriteHint) -> HintSubscription {
-        *self.reader_hint.lock().unwrap_or_else(PoisonError::into_inner) = Some(hint);
+        *self.reader_hint.lock() = Some(hint);
         Box::new(())
     }
 
@@ -152,7 +153,7 @@ impl Outbox for PostgresOutbox {
 
     /// In a drain, moves more events from the intake table to the log, so that it continues after `last_read_seq`.
     fn extend_log(&self, last_read_seq: Seq) -> Result<(), StoreError> {
-        let backlog = self.backlog.lock().unwrap_or_else(PoisonError::into_inner);
+        let backlog = self.backlog.lock();
         backlog.as_ref().map_or(Ok(()), |backlog| backlog.sequence_after(last_read_seq))
     }
 

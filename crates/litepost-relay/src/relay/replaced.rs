@@ -8,13 +8,14 @@
 use std::fs::File;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
 use litepost::ownership::wal_files;
 use litepost::platform::{self, FileId, file_id};
 use litepost::wal_sharing::{self, WalConflictWatch};
+use parking_lot::{Mutex, MutexGuard};
 use tokio_util::sync::CancellationToken;
 
 use crate::stores::stamps::{FileStamp, stamp};
@@ -30,7 +31,7 @@ static WAL_CLEANUP_THREADS: Mutex<Vec<JoinHandle<()>>> = Mutex::new(Vec::new());
 
 /// Waits for the threads that set aside the -wal files of moved databases. Blocks.
 pub(super) fn join_wal_cleanup_threads() {
-    let threads = std::mem::take(&mut *WAL_CLEANUP_THREADS.lock().unwrap_or_else(PoisonError::into_inner));
+    let threads = std::mem::take(&mut *WAL_CLEANUP_THREADS.lock());
     for thread in threads {
         let _ = thread.join();
     }
@@ -80,15 +81,15 @@ impl OpenFile {
             tracing::warn!(database = %self.path.display(), hint = wal_sharing::HINT, "{}", wal_sharing::MOUNTED_ALONE);
         }
 
-        *self.session_stop.lock().unwrap_or_else(PoisonError::into_inner) = session_stop;
+        *self.session_stop.lock() = session_stop;
     }
 
     fn end_session(&self) {
-        self.session_stop.lock().unwrap_or_else(PoisonError::into_inner).cancel();
+        self.session_stop.lock().cancel();
     }
 
     fn lock_conflict_watch(&self) -> MutexGuard<'_, Option<WalConflictWatch>> {
-        self.conflict_watch.lock().unwrap_or_else(PoisonError::into_inner)
+        self.conflict_watch.lock()
     }
 
     /// The path of its -wal, if it is in WAL mode.
@@ -138,7 +139,7 @@ impl OpenFile {
             }
         };
 
-        let mut threads = WAL_CLEANUP_THREADS.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut threads = WAL_CLEANUP_THREADS.lock();
         threads.retain(|thread| !thread.is_finished());
         match std::thread::Builder::new().name("litepost-moved".into()).spawn(clear_after_delay) {
             Ok(thread) => threads.push(thread),
@@ -197,7 +198,7 @@ impl OpenFile {
             return self.has_wal_conflict();
         }
 
-        let mut is_wal_cleared = self.is_wal_cleared.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut is_wal_cleared = self.is_wal_cleared.lock();
         // A file that was only renamed may come back, or its -wal may follow it.
         if !*is_wal_cleared && (self.path.exists() || self.is_deleted()) {
             *is_wal_cleared = true;

@@ -13,10 +13,11 @@ mod gate;
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use litepost_engine::DestinationConfig;
 use litepost_engine::table_gate::{TableGate, TableGateFactory};
+use parking_lot::Mutex;
 
 use self::admission::WaitScope;
 use self::file::TableFile;
@@ -35,7 +36,7 @@ impl TableFiles {
     }
 
     fn file_at(&self, path: &Path) -> Arc<TableFile> {
-        let mut files = lock(&self.0);
+        let mut files = self.0.lock();
         Arc::clone(files.entry(path.to_owned()).or_insert_with(|| Arc::new(TableFile::new(path))))
     }
 
@@ -61,8 +62,4 @@ impl TableFiles {
                 as Arc<dyn TableGate>)
         })
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

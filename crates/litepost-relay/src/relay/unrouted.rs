@@ -5,12 +5,13 @@
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use litepost::StoreError;
 use litepost::lanes::LaneStore;
 use litepost::limits::ByteLimit;
 use litepost_replicate::changes::CaptureDeclaration;
+use parking_lot::Mutex;
 
 use super::config::{LiveSettings, UnpackedSourceConfig};
 
@@ -31,34 +32,30 @@ impl UnroutedRetention {
     /// Replaces all values, which are milliseconds: 0 drops unrouted events, `None` keeps them for ever.
     /// [`crate::config::Config::retain_unrouted`] returns those of a configuration.
     pub fn set(&self, by_file: HashMap<PathBuf, Option<i64>>) {
-        self.lock_settings().retention_overrides = Some(by_file);
+        self.0.lock().retention_overrides = Some(by_file);
     }
 
     /// Replaces the size limits, which are stored in the files together with the retention.
     /// [`crate::config::Config::byte_limits`] returns those of a configuration.
     pub fn set_byte_limits(&self, limits: Vec<(PathBuf, ByteLimit, Option<i64>)>) {
-        self.lock_settings().limit_overrides = Some(limits);
+        self.0.lock().limit_overrides = Some(limits);
     }
 
     /// Replaces the tables whose changes become events. A file without an entry keeps the triggers that it has.
     /// [`crate::config::Config::changes`] returns those of a configuration.
     pub fn set_changes(&self, by_file: HashMap<PathBuf, CaptureDeclaration>) {
-        self.lock_settings().capture_overrides = Some(by_file);
-    }
-
-    fn lock_settings(&self) -> MutexGuard<'_, RetentionSettings> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().capture_overrides = Some(by_file);
     }
 
     /// Replaces the configured settings with those of `sources`.
     pub(super) fn configure(&self, sources: &[UnpackedSourceConfig]) {
-        self.lock_settings().configured =
+        self.0.lock().configured =
             sources.iter().map(|source| (source.outbox.path.clone(), source.live.clone())).collect();
     }
 
     /// The tables whose changes are captured in the file `path`. [`Self::set_changes`] overrides the configuration.
     pub(super) fn capture_declaration(&self, path: &Path) -> Option<CaptureDeclaration> {
-        let settings = self.lock_settings();
+        let settings = self.0.lock();
         match &settings.capture_overrides {
             Some(overrides) => overrides.get(path).cloned(),
             None => settings.configured.get(path)?.changes.clone(),
@@ -67,7 +64,7 @@ impl UnroutedRetention {
 
     /// The retention and size limits to store in an outbox. Values from a setter override the configuration.
     pub(super) fn stored_settings(&self, outbox_name: &Path) -> StoredSettings {
-        let settings = self.lock_settings();
+        let settings = self.0.lock();
         let mut outbox_settings =
             settings.configured.get(outbox_name).map(|live_settings| live_settings.stored.clone()).unwrap_or_default();
 

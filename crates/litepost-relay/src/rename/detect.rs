@@ -13,6 +13,7 @@ use litepost_store::ledger::LaneHistory;
 use litepost_store::operations::{RenameCandidate, delivered_with_ledger};
 use litepost_store::routing::first_era;
 use litepost_store::snapshot::OutboxIdentity;
+use litepost_store::text::quoted;
 
 use crate::config::{Config, DeliveryPolicy, Destination, OutboxFile, StartSetting};
 use crate::inspect::InspectionFinding;
@@ -116,7 +117,7 @@ impl RenameDetector {
             headers: (!destination.headers.is_empty()).then(|| destination.header_filter()),
             configured_names: app_destinations.map(|other| Arc::clone(&other.name)).collect(),
             config_flag: config_path
-                .map(|config_path| format!(" --config {}", shell_quote(&config_path.to_string_lossy())))
+                .map(|config_path| format!(" --config {}", quoted(&config_path.to_string_lossy())))
                 .unwrap_or_default(),
         }
     }
@@ -132,7 +133,7 @@ impl RenameDetector {
                 "if both use the same database, make sure that {from} has nothing pending, then run {}; otherwise run \
                  `litepost forget --reapply {}{}`",
                 self.rename_command(&from, &self.name),
-                shell_quote(&from),
+                quoted(&from),
                 self.config_flag
             );
             return Ok(Some(InspectionFinding::broken(message, hint)));
@@ -175,7 +176,7 @@ impl RenameDetector {
                 let hint = format!(
                     "if it was renamed, run {}; to apply them again, run `litepost forget --reapply {}{}`",
                     self.rename_command(from, to),
-                    shell_quote(from),
+                    quoted(from),
                     self.config_flag
                 );
                 return Ok(Some(InspectionFinding::broken(message, hint)));
@@ -291,14 +292,6 @@ impl RenameDetector {
     }
 
     fn rename_command(&self, from: &str, to: &str) -> String {
-        format!("`litepost rename {} {}{}`", shell_quote(from), shell_quote(to), self.config_flag)
+        format!("`litepost rename {} {}{}`", quoted(from), quoted(to), self.config_flag)
     }
-}
-
-/// `word` as one argument of a POSIX shell.
-fn shell_quote(word: &str) -> String {
-    if word.chars().all(|character| character.is_ascii_alphanumeric() || "_-./".contains(character)) {
-        return word.to_owned();
-    }
-    format!("'{}'", word.replace('\'', r"'\''"))
 }

@@ -16,9 +16,9 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use litepost::StoreError;
 
-use litepost_store::lanes::DestinationFilter;
 use litepost_core::{Event, OrderingGroup, Outcome, Rejection, RetryHint, Seq, StopReason, Unavailable};
 use litepost_store::earlier;
+use litepost_store::lanes::DestinationFilter;
 
 use self::moved::{MovedEventMatches, MovedTableCheck};
 use self::parents::ParentTables;

@@ -8,9 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use litepost::StoreError;
-use litepost_store::lanes::DestinationFilter;
 use litepost_core::{Event, Rejection, Seq, Unavailable, UnavailableKind};
 use litepost_store::clock;
+use litepost_store::lanes::DestinationFilter;
 use litepost_store::ledger::LaneHistory;
 use litepost_store::routing::{PredecessorDestination, predecessors, undelivered};
 

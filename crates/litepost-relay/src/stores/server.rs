@@ -2,7 +2,7 @@
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
@@ -11,6 +11,7 @@ use litepost_engine::inspect::InspectionFinding;
 use litepost_engine::warning::ConnectionWarning;
 use litepost_postgres::{ConnectFn, EnqueueLimit, PostgresStore};
 use litepost_store::StoreError;
+use parking_lot::{Mutex, MutexGuard};
 use tokio_postgres::Client;
 
 use super::PostgresUrl;
@@ -42,13 +43,13 @@ pub(crate) struct ServerOutboxState {
 impl PostgresOutbox {
     /// The process-wide handle of the outbox with this name, which is created on first use.
     pub(super) fn named(name: &str) -> Self {
-        let mut outboxes = OUTBOXES_BY_NAME.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut outboxes = OUTBOXES_BY_NAME.lock();
         let new_outbox = |name: &Arc<str>| Self { name: Arc::clone(name), state: Arc::default() };
         outboxes.entry(name.into()).or_insert_with_key(new_outbox).clone()
     }
 
     pub(crate) fn state(&self) -> MutexGuard<'_, ServerOutboxState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     pub(super) fn set_url(&self, url: &PostgresUrl) {

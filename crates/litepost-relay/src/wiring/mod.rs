@@ -9,10 +9,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use litepost::limits::ByteLimit;
-use litepost_store::lanes::DestinationFilter;
 use litepost_core::{BreakerPolicy, LaneAssignment, PipelineConfig, TopicFilter};
 use litepost_engine::extra::ExtraSettings;
 use litepost_replicate::changes::CaptureDeclaration;
+use litepost_store::lanes::DestinationFilter;
 
 use crate::config::{self, Config, DeliveryPolicy, Destination, OutboxFile, StartSetting};
 use crate::relay::{

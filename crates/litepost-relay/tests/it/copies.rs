@@ -3,15 +3,15 @@
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 
-use litepost::SqliteStore;
 use futures_util::future::BoxFuture;
+use litepost::SqliteStore;
 use litepost::connection::{self, AccessMode};
 use litepost::incarnation;
-use litepost_store::operations::{AuditAttribution, EpochChangeReport, Operator};
 use litepost_core::{Outcome, Seq, Unavailable};
 use litepost_relay::config::{Config, LoadPurpose};
 use litepost_relay::relay::{DrainOutcome, Relay, RunReport};
 use litepost_relay::sink::{Batch, Sink, SinkContext, SinkFactory};
+use litepost_store::operations::{AuditAttribution, EpochChangeReport, Operator};
 use rusqlite::Connection;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;

@@ -6,11 +6,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use litepost::lanes::FormerAssignment;
-use litepost_store::operations::RewindTo;
 use litepost_core::pipeline::DeliveryOrder;
 use litepost_core::{Event, EventRef, Lane, LogChunk, Ordering, Outcome, Seq, UnavailableKind};
 use litepost_relay::config::{Config, LoadPurpose};
 use litepost_relay::sink::{Batch, LogPeek, SinkContext};
+use litepost_store::operations::RewindTo;
 use rusqlite::Connection;
 
 use crate::desk::Desk;

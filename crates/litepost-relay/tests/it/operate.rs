@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use litepost::SqliteStore;
 use litepost::StoreError;
-use litepost_store::dead::DeadFilter;
-use litepost_store::operations::{AuditAttribution, NewBody, OperationScope, Operator, RewindTo};
 use litepost_core::Seq;
 use litepost_relay::relay::DrainOutcome;
+use litepost_store::dead::DeadFilter;
+use litepost_store::operations::{AuditAttribution, NewBody, OperationScope, Operator, RewindTo};
 use rusqlite::Connection;
 use rusqlite::types::Value;
 
@@ -122,7 +122,10 @@ async fn an_edited_replay_reaches_only_the_destination_that_missed_it() {
     desk.statement("k", INSERT, &[1, -1]);
     let relay = desk.start();
     desk.until("the event is dead", |d| d.dead() == 1 && d.audit().len() == 1).await;
-    let edited = NewBody { payload: Some(litepost_store::StoredValue::Text(format!(r#"{{"sql":"{INSERT}","args":[1,5]}}"#))), headers: None };
+    let edited = NewBody {
+        payload: Some(litepost_store::StoredValue::Text(format!(r#"{{"sql":"{INSERT}","args":[1,5]}}"#))),
+        headers: None,
+    };
     let (dry, wet) = (edited.clone(), edited);
     let mut looker = desk.operator().dry_run(true);
     let would = looker.replay_edited(1, &dry).unwrap();
@@ -377,7 +380,8 @@ async fn letters_are_discarded_and_purged_and_the_books_still_balance() {
     assert_eq!(operator.purge(&DeadFilter::default(), 60_000).unwrap(), 0, "too young");
     tokio::time::sleep(Duration::from_millis(3)).await;
     assert_eq!(operator.purge(&DeadFilter::default(), 0).unwrap(), 1);
-    let left = SqliteStore::read_through(&desk.outbox, |snapshot| snapshot.dead_letters(&DeadFilter::default())).unwrap();
+    let left =
+        SqliteStore::read_through(&desk.outbox, |snapshot| snapshot.dead_letters(&DeadFilter::default())).unwrap();
     assert_eq!(left.iter().map(|letter| letter.dead_id).collect::<Vec<_>>(), [1, 3]);
     desk.verify();
 }

@@ -9,10 +9,10 @@ use std::time::Duration;
 use litepost::SqliteStore;
 use litepost::StoreError;
 use litepost::connection::{AccessMode, ConnectionOptions};
-use litepost_store::dead::{self, DeadFilter};
-use litepost_store::operations::{OperationScope, Operator};
 use litepost::{NewEvent, enqueue};
 use litepost_core::{BindValue, Seq};
+use litepost_store::dead::{self, DeadFilter};
+use litepost_store::operations::{OperationScope, Operator};
 use rusqlite::Connection;
 
 use crate::desk::Desk;
@@ -143,7 +143,9 @@ impl Desk {
         let filter = DeadFilter { destination: Some(destination.into()), ..DeadFilter::default() };
         let (mut all, mut appended) = (BTreeSet::new(), BTreeSet::new());
         for letter in SqliteStore::read_through(&self.outbox, |snapshot| snapshot.dead_letters(&filter)).unwrap() {
-            let whole = SqliteStore::read_through(&self.outbox, |snapshot| dead::show(snapshot, letter.dead_id)).unwrap().unwrap();
+            let whole = SqliteStore::read_through(&self.outbox, |snapshot| dead::show(snapshot, letter.dead_id))
+                .unwrap()
+                .unwrap();
             let litepost_store::StoredValue::Text(payload) = whole.payload else { panic!("no text") };
             let n = number_of(&payload);
             all.insert(n);

@@ -1,8 +1,9 @@
 //! Tells the user what a running replica has found, each thing once in a process.
 
 use std::collections::BTreeSet;
-use std::sync::{Mutex, OnceLock, PoisonError};
+use std::sync::OnceLock;
 
+use parking_lot::Mutex;
 use rusqlite::Connection;
 
 use super::Replication;
@@ -74,7 +75,7 @@ impl Replication {
 
     fn report_once(&self, note: &str, print: Option<fn(&str, &str)>) {
         let notices = &self.runtime.notices;
-        let is_new = notices.reported_notes.lock().unwrap_or_else(PoisonError::into_inner).insert(note.to_owned());
+        let is_new = notices.reported_notes.lock().insert(note.to_owned());
         if !is_new {
             return;
         }

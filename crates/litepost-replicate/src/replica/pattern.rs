@@ -4,13 +4,14 @@
 
 use std::collections::HashMap;
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use litepost::location::PathPattern;
 use litepost_core::{Unavailable, UnavailableKind};
 use litepost_engine::inspect::InspectionFinding;
 use litepost_engine::sink::{Sink, SinkContext, SinkFactory};
+use parking_lot::Mutex;
 
 use super::member::SharedTableSource;
 use super::{Replication, ReplicationState};
@@ -52,7 +53,7 @@ impl PatternFactory {
     }
 
     fn cached_factory_for(&self, source_name: &Arc<str>) -> Arc<dyn SinkFactory> {
-        let mut factories = self.factories.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut factories = self.factories.lock();
         Arc::clone(
             factories
                 .entry(Arc::clone(source_name))

@@ -3,7 +3,7 @@
 //! Invariants: an event is delivered once the target has a complete state that includes it. No event is ever rejected, so
 //! none becomes a dead letter; any failure makes the destination unavailable until it succeeds.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
+use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -13,6 +13,7 @@ use litepost_engine::log_scope::in_current_span;
 use litepost_engine::sink::{Batch, Sink, SinkContext, SinkFactory};
 use litepost_store::clock;
 use litepost_store::text::quoted;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
@@ -203,7 +204,7 @@ impl ReplicaWorker {
     }
 
     fn reconnect_state(&self) -> MutexGuard<'_, ReconnectState> {
-        self.reconnect_state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.reconnect_state.lock()
     }
 
     /// Converts the error of an attempt that took `elapsed_ms`. If one of many sources is at fault, the message gets

@@ -2,10 +2,11 @@
 //!
 //! Invariant: a message is masked, because SQLite may quote the expression.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use litepost_connect::mask;
 use litepost_core::{Event, Rejection};
+use parking_lot::{Mutex, MutexGuard};
 use rusqlite::types::ValueRef;
 
 use super::query::EventExpression;
@@ -25,7 +26,7 @@ impl ExpressionEvaluator {
     }
 
     fn lock_idle_sandboxes(&self) -> MutexGuard<'_, Vec<ExpressionSandbox>> {
-        self.idle_sandboxes.lock().unwrap_or_else(PoisonError::into_inner)
+        self.idle_sandboxes.lock()
     }
 
     /// Runs `evaluate` in an idle or new sandbox. `setting_key` names the expression in an error.

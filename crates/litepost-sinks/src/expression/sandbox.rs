@@ -2,10 +2,11 @@
 //!
 //! Invariant: it reads no table and opens no file, and an evaluation is limited in time and in the size of its values.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use litepost_core::Event;
+use parking_lot::Mutex;
 use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
 use rusqlite::limits::Limit;
 use rusqlite::types::{ToSqlOutput, ValueRef};
@@ -49,7 +50,7 @@ impl ExpressionSandbox {
     pub(super) fn open() -> Result<Self, String> {
         let stopwatch = Arc::<Mutex<Stopwatch>>::default();
         let handler_stopwatch = Arc::clone(&stopwatch);
-        let is_out_of_time = move || handler_stopwatch.lock().unwrap_or_else(PoisonError::into_inner).is_out_of_time();
+        let is_out_of_time = move || handler_stopwatch.lock().is_out_of_time();
 
         #[allow(unused_mut, reason = "older versions of rusqlite set hooks through a shared reference")]
         let mut connection = Connection::open_in_memory().map_err(describe_error)?;
@@ -83,7 +84,7 @@ impl ExpressionSandbox {
         row_bytes: usize,
         read_result: impl FnOnce(ValueRef<'_>) -> T,
     ) -> Result<T, String> {
-        *self.stopwatch.lock().unwrap_or_else(PoisonError::into_inner) = Stopwatch::default();
+        *self.stopwatch.lock() = Stopwatch::default();
         let max_value_bytes = i32::try_from(EXTRA_BYTES_MAX + 2 * row_bytes).unwrap_or(i32::MAX);
         self.connection.set_limit(Limit::SQLITE_LIMIT_LENGTH, max_value_bytes).map_err(describe_error)?;
 

@@ -6,11 +6,12 @@
 
 use std::collections::HashMap;
 use std::num::NonZeroU32;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use governor::clock::Clock as _;
 use governor::{DefaultDirectRateLimiter, Quota};
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::clock;
@@ -51,7 +52,7 @@ impl HostLimiter {
     /// The limiter of these limits: the one that others use already, when there is one.
     pub(super) fn of(limits: &HostLimits) -> Arc<Self> {
         static ALL: Mutex<Option<HashMap<HostLimits, Weak<HostLimiter>>>> = Mutex::new(None);
-        let mut all = ALL.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = ALL.lock();
         let all = all.get_or_insert_with(HashMap::new);
         all.retain(|_, limiter| limiter.strong_count() > 0);
         if let Some(known) = all.get(limits).and_then(Weak::upgrade) {

@@ -20,7 +20,7 @@ mod url_template;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -29,6 +29,7 @@ use litepost_connect::mask::{HIDDEN, SecretMasks};
 use litepost_connect::{defaults, settings};
 use litepost_core::{Event, EventRef, Rejection, Unavailable, UnavailableKind};
 use litepost_engine::sink::PerEventSettings;
+use parking_lot::Mutex;
 use reqwest::header::{AUTHORIZATION, HeaderName, HeaderValue};
 use reqwest::{Certificate, Client, ClientBuilder};
 use secrecy::{ExposeSecret as _, SecretString};
@@ -227,14 +228,14 @@ struct ClientCache {
 
 impl SharedClient {
     fn get(&self, endpoint: &Endpoint, keep: bool) -> Result<Arc<Client>, Unavailable> {
-        let mut shared = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut shared = self.0.lock();
         let client = shared.current.upgrade().map_or_else(|| client(endpoint, |builder| builder).map(Arc::new), Ok)?;
         *shared = ClientCache { current: Arc::downgrade(&client), kept: keep.then(|| Arc::clone(&client)) };
         Ok(client)
     }
 
     fn discard(&self) {
-        let mut shared = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut shared = self.0.lock();
         (shared.current, shared.kept) = (Weak::new(), None);
     }
 }

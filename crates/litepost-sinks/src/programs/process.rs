@@ -5,10 +5,11 @@
 
 use std::collections::VecDeque;
 use std::process::{ExitStatus, Stdio};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use litepost_core::{Unavailable, UnavailableKind};
+use parking_lot::Mutex;
 use secrecy::ExposeSecret as _;
 use serde::Deserialize;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
@@ -164,7 +165,7 @@ impl RunningProgram {
 
     /// `why`, with the program's name and the last line it wrote to stderr.
     pub(super) fn blame(&self, why: &str) -> String {
-        let words = self.last_words.lock().unwrap_or_else(PoisonError::into_inner);
+        let words = self.last_words.lock();
         if words.is_empty() {
             format!("{} {why}", self.name)
         } else {
@@ -242,7 +243,7 @@ async fn log(stderr: ChildStderr, destination: Arc<str>, last_words: Arc<Mutex<S
         record.message = litepost_connect::mask::apply(&destination, &record.message);
         if let Some(last) = record.message.lines().rfind(|line| !line.trim().is_empty()) {
             record.log(&destination);
-            last.clone_into(&mut last_words.lock().unwrap_or_else(PoisonError::into_inner));
+            last.clone_into(&mut last_words.lock());
         }
     }
 }

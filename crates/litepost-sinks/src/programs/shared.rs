@@ -3,12 +3,13 @@
 //! A task owns the program and joins the deliveries that are queued into one batch. Invariant: a delivery that times
 //! out neither ends the program nor interrupts the batch, and the next batch is sent only after this one was answered.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
 use litepost_core::{EventRef, Ordering, Outcome, Unavailable, UnavailableKind};
 use litepost_engine::table_gate::TableGate;
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 
 use super::process::RunningProgram;
@@ -60,7 +61,7 @@ impl SharedProgram {
 
     /// The queue of the task that owns the program. Starts a task unless a suitable one runs.
     fn request_sender(&self, context: &SinkContext) -> mpsc::UnboundedSender<ProgramRequest> {
-        let mut running_task = self.running_task.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut running_task = self.running_task.lock();
         // A program that cannot read the outbox's file has no journal of its deliveries. It relies on the ordering that
         // it was started with, so another ordering needs a new task.
         if let Some((request_sender, ordering)) = running_task.as_ref()

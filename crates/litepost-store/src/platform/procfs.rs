@@ -1,5 +1,8 @@
 //! Processes on Linux. Without `/proc` the boot is unknown, so no lease holder is ever reported gone.
 
+use procfs_core::FromRead as _;
+use procfs_core::process::Stat;
+
 use super::{ProcessState, process_exists};
 
 pub(crate) fn host_name() -> Option<String> {
@@ -21,19 +24,11 @@ pub(crate) fn process_state(pid: u32) -> ProcessState {
         None => return ProcessState::Unknown,
     }
 
-    let Some(stat) = read_trimmed(&format!("/proc/{pid}/stat")) else {
-        return ProcessState::Unknown;
-    };
-
-    // "PID (name) state …": the name may hold blanks and brackets, so count from its end. Field 22 is the start time.
-    let mut fields = stat.rsplit_once(')').map_or("", |(_, after_name)| after_name).split_ascii_whitespace();
-    let state = fields.next();
-    let start_time = fields.nth(18).and_then(|field| field.parse().ok());
-    match (state, start_time) {
+    match Stat::from_file(format!("/proc/{pid}/stat")) {
         // A zombie has exited and holds nothing.
-        (Some("Z" | "X"), _) => ProcessState::Gone,
-        (Some(_), Some(start)) => ProcessState::Runs { start },
-        _ => ProcessState::Unknown,
+        Ok(Stat { state: 'Z' | 'X', .. }) => ProcessState::Gone,
+        Ok(stat) => ProcessState::Runs { start: stat.starttime },
+        Err(_) => ProcessState::Unknown,
     }
 }
 

@@ -1,7 +1,7 @@
 //! The HTTP side: routes, the token, batons, faults.
 
+use std::sync::Arc;
 use std::sync::mpsc::Sender;
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use axum::Router;
@@ -10,12 +10,13 @@ use axum::extract::{DefaultBodyLimit, State};
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::{get, post};
+use parking_lot::Mutex;
 use rusqlite::InterruptHandle;
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;
 
 use super::wire::{Outcome, PipelineAnswer, PipelineBody, Request};
-use super::{HranaFault, Shared, engine, lock, rules};
+use super::{HranaFault, Shared, engine, rules};
 
 /// One of the two ports.
 #[derive(Clone)]
@@ -118,7 +119,7 @@ async fn pipeline(port: Port, v3: bool, headers: HeaderMap, body: Bytes) -> Resp
         }
         Some(HranaFault::Slow(time)) => tokio::time::sleep(time).await,
         Some(HranaFault::Delay) => {
-            lock(&shared.delayed).push(body.to_vec());
+            shared.delayed.lock().push(body.to_vec());
             return std::future::pending().await;
         }
         Some(HranaFault::Redirect(status, to)) => {
@@ -163,7 +164,7 @@ struct Cancel(Arc<Mutex<Option<InterruptHandle>>>);
 
 impl Drop for Cancel {
     fn drop(&mut self) {
-        if let Some(running) = lock(&self.0).take() {
+        if let Some(running) = self.0.lock().take() {
             running.interrupt();
         }
     }
@@ -180,7 +181,7 @@ pub(super) fn run(
         None => shared.open().map_err(|e| refused("SQLITE_CANTOPEN", &e.to_string()))?,
     };
     shared.count_pipeline(body.baton.is_some());
-    *lock(running) = Some(stream.db.get_interrupt_handle());
+    *running.lock() = Some(stream.db.get_interrupt_handle());
     let mut closed = false;
     let mut results = Vec::with_capacity(body.requests.len());
     for request in body.requests {
@@ -200,7 +201,7 @@ pub(super) fn run(
             Err(error) => Outcome::Error { error },
         });
     }
-    *lock(running) = None;
+    *running.lock() = None;
     let baton = (!closed).then(|| shared.put(stream));
     let base_url = baton.is_some().then(|| shared.moved_to()).flatten();
     Ok(PipelineAnswer { baton, base_url, results })

@@ -11,11 +11,12 @@ mod wire;
 
 use std::collections::{HashMap, VecDeque};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use rusqlite::Connection;
 use tokio::sync::oneshot;
 
@@ -125,10 +126,6 @@ pub(crate) struct Stream {
     pub(crate) seen: Instant,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl HranaServer {
     /// Serves the SQLite file at `path` on a free port.
     ///
@@ -162,30 +159,30 @@ impl HranaServer {
 
     /// The next pipeline whose body contains `text` meets `fault`; the first fault that fits is used up.
     pub fn inject(&self, text: &str, fault: HranaFault) {
-        lock(&self.shared.faults).push_back((text.to_owned(), fault));
+        self.shared.faults.lock().push_back((text.to_owned(), fault));
     }
 
     /// Executes the pipelines that met [`HranaFault::Delay`], as if they arrived now. Returns how many found their stream.
     pub fn execute_delayed(&self) -> usize {
-        let bodies = std::mem::take(&mut *lock(&self.shared.delayed));
+        let bodies = std::mem::take(&mut *self.shared.delayed.lock());
         let bodies = bodies.iter().filter_map(|body| serde_json::from_slice(body).ok());
         bodies.filter_map(|body| http::run(&self.shared, body, &Mutex::default()).ok()).count()
     }
 
     /// Faults that nothing has met yet.
     pub fn faults_left(&self) -> usize {
-        lock(&self.shared.faults).len()
+        self.shared.faults.lock().len()
     }
 
     /// From here on nothing goes wrong.
     pub fn heal(&self) {
-        lock(&self.shared.faults).clear();
-        *lock(&self.shared.write_error) = None;
+        self.shared.faults.lock().clear();
+        *self.shared.write_error.lock() = None;
     }
 
     /// Until [`HranaServer::heal`], every statement that writes fails with this error.
     pub fn fail_writes(&self, code: &str, message: &str) {
-        *lock(&self.shared.write_error) = Some((code.to_owned(), message.to_owned()));
+        *self.shared.write_error.lock() = Some((code.to_owned(), message.to_owned()));
     }
 
     /// How many statements [`HranaServer::fail_writes`] has failed so far.
@@ -210,7 +207,7 @@ impl HranaServer {
 
     /// Streams that are open.
     pub fn streams(&self) -> usize {
-        lock(&self.shared.streams).len()
+        self.shared.streams.lock().len()
     }
 
     /// From here on, queries outside a transaction see the database as it is now. A replica of sqld answers those from its own
@@ -222,12 +219,12 @@ impl HranaServer {
         let copy = self.shared.path.with_extension("replica");
         let db = Connection::open(&self.shared.path).expect("the database");
         db.execute("VACUUM INTO ?1", [copy.to_string_lossy()]).expect("a copy of the database");
-        *lock(&self.shared.stale) = Some(copy);
+        *self.shared.stale.lock() = Some(copy);
     }
 
     /// Ends every stream, as a server does that is moved or runs out of memory.
     pub fn drop_streams(&self) {
-        lock(&self.shared.streams).clear();
+        self.shared.streams.lock().clear();
     }
 
     /// Breaks every connection and forgets every stream, as a crash would.
@@ -259,7 +256,7 @@ impl HranaServer {
         });
         self.ports = started.recv().expect("the Hrana server did not start");
         self.running = Some(Running { stop, thread });
-        *lock(&self.shared.moved_to) = Some(format!("http://127.0.0.1:{}", self.ports.1));
+        *self.shared.moved_to.lock() = Some(format!("http://127.0.0.1:{}", self.ports.1));
     }
 }
 
@@ -272,14 +269,14 @@ impl Drop for HranaServer {
 impl Shared {
     /// The fault that this body meets.
     pub(crate) fn fault(&self, body: &str) -> Option<HranaFault> {
-        let mut faults = lock(&self.faults);
+        let mut faults = self.faults.lock();
         let at = faults.iter().position(|(text, _)| body.contains(text.as_str()))?;
         faults.remove(at).map(|(_, fault)| fault)
     }
 
     /// The code and message that a write fails with.
     pub(crate) fn write_error(&self) -> Option<(String, String)> {
-        let error = lock(&self.write_error).clone();
+        let error = self.write_error.lock().clone();
         self.failed_writes.fetch_add(usize::from(error.is_some()), Ordering::SeqCst);
         error
     }
@@ -305,30 +302,30 @@ impl Shared {
 
     /// A stream on the replica's own copy, if that has fallen behind.
     pub(crate) fn stale(&self) -> Option<Stream> {
-        let db = Connection::open(lock(&self.stale).as_ref()?).expect("the replica's copy");
+        let db = Connection::open(self.stale.lock().as_ref()?).expect("the replica's copy");
         Some(Stream { db, stored: HashMap::new(), seen: clock::now() })
     }
 
     /// Takes the stream of a baton out; `None` when there is none, or it has expired.
     pub(crate) fn take(&self, baton: &str) -> Option<Stream> {
-        lock(&self.streams).remove(baton).filter(|stream| stream.seen.elapsed() < self.options.expiry)
+        self.streams.lock().remove(baton).filter(|stream| stream.seen.elapsed() < self.options.expiry)
     }
 
     /// Puts a stream back under a new baton.
     pub(crate) fn put(&self, mut stream: Stream) -> String {
         let baton = format!("baton-{}-{}", std::process::id(), self.batons.fetch_add(1, Ordering::SeqCst));
         stream.seen = clock::now();
-        lock(&self.streams).insert(baton.clone(), stream);
+        self.streams.lock().insert(baton.clone(), stream);
         baton
     }
 
     /// Where the rest of a stream goes.
     pub(crate) fn moved_to(&self) -> Option<String> {
-        lock(&self.moved_to).clone().filter(|_| self.options.moves_streams)
+        self.moved_to.lock().clone().filter(|_| self.options.moves_streams)
     }
 
     /// Ends what has expired.
     pub(crate) fn reap(&self) {
-        lock(&self.streams).retain(|_, stream| stream.seen.elapsed() < self.options.expiry);
+        self.streams.lock().retain(|_, stream| stream.seen.elapsed() < self.options.expiry);
     }
 }

@@ -6,7 +6,8 @@
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
+
+use parking_lot::Mutex;
 
 use super::{DiskFault, DiskFaultKind, DiskObserver, DiskOperation, install};
 
@@ -54,7 +55,7 @@ impl DiskObserver for FileControlledDisk {
     fn asked(&self, _: &Path, ask: &DiskOperation<'_>) -> Result<(), DiskFaultKind> {
         let Ok(meta) = std::fs::metadata(&self.file) else { return Ok(()) };
         let version = (meta.ino(), meta.ctime(), meta.ctime_nsec());
-        let mut now = self.now.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut now = self.now.lock();
         if now.0 != version {
             *now = (version, DiskFaultCounter::new(read(&self.file)));
         }

@@ -10,8 +10,9 @@ use std::ffi::{CStr, OsStr, c_char, c_int, c_void};
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 use std::ptr;
-use std::sync::{Mutex, OnceLock, PoisonError};
+use std::sync::OnceLock;
 
+use parking_lot::Mutex;
 use rusqlite::ffi::{self, sqlite3_file, sqlite3_io_methods, sqlite3_vfs};
 
 use super::DiskFaultKind;
@@ -101,7 +102,7 @@ pub fn install(watcher: &'static dyn DiskObserver) {
 
 impl ObservedVfs {
     fn methods(&self, theirs: &'static sqlite3_io_methods) -> &'static WrappedIoMethods {
-        let mut known = self.methods.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.methods.lock();
         if let Some(methods) = known.iter().find(|methods| ptr::eq(methods.theirs, theirs)) {
             return methods;
         }

@@ -6,12 +6,13 @@ use litepost_relay::replica::ReplicaSummary;
 use litepost_store::browse::{TypeTable, list_types};
 use litepost_store::health::{HealthFinding, HealthProblem, Severity};
 use litepost_store::status::DestinationStatus;
+use litepost_store::text;
 use litepost_store::{Snapshot, StoreError};
 use maud::{Markup, html};
 
 use super::FACT_CHARACTERS_MAX;
 use super::code_spans::{render_with_code, render_with_commands};
-use super::parts::{clip, clip_to, destination_url, format_count, format_number, outbox_url};
+use super::parts::{clip, destination_url, format_count, format_number, outbox_url};
 use crate::state::{AdminState, OutboxStatus};
 use crate::types::ROWS_READ_MAX;
 
@@ -95,7 +96,7 @@ pub(super) fn outbox_problems(file_index: usize, outbox: &OutboxStatus, freshnes
         problems.push(AttentionItem {
             impact: Impact::NotReady,
             title,
-            details: vec![render_with_commands(&clip_to(error, FACT_CHARACTERS_MAX))],
+            details: vec![render_with_commands(&text::clip(error, FACT_CHARACTERS_MAX))],
             action: None,
             failed_events: None,
         });
@@ -177,12 +178,12 @@ pub(super) fn destination_problems(
 fn render_details(finding: &HealthFinding) -> Vec<Markup> {
     let cause = finding.cause.as_deref().map(|cause| {
         if finding.kind == "stopped" {
-            render_with_commands(&clip_to(cause, FACT_CHARACTERS_MAX))
+            render_with_commands(&text::clip(cause, FACT_CHARACTERS_MAX))
         } else {
             html! { @if finding.is_example { "The errors differ, and this is an example: " } (clip(cause)) }
         }
     });
-    let next_step = render_with_code(&clip_to(&finding.next_step, FACT_CHARACTERS_MAX));
+    let next_step = render_with_code(&text::clip(&finding.next_step, FACT_CHARACTERS_MAX));
     cause.into_iter().chain([next_step]).collect()
 }
 

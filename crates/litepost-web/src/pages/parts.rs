@@ -8,6 +8,7 @@ use litepost_store::browse::EventPreview;
 use litepost_store::clock::wall;
 use litepost_store::health::Severity;
 use litepost_store::status::{DestinationCondition, DestinationStatus};
+use litepost_store::text;
 use maud::{Markup, html};
 
 use super::{age, when};
@@ -78,7 +79,7 @@ pub(super) fn pager(first_page_url: Option<String>, next_page_url: Option<String
 
 /// One notice for each warning.
 pub(crate) fn notices<'a>(warnings: impl IntoIterator<Item = &'a String>) -> Markup {
-    html! { @for warning in warnings { p role="status" class="notice warn" { (clip_to(warning, WARNING_CHARACTERS_MAX)) } } }
+    html! { @for warning in warnings { p role="status" class="notice warn" { (text::clip(warning, WARNING_CHARACTERS_MAX)) } } }
 }
 
 pub(super) fn badge(class: &str, text: &str) -> Markup {
@@ -119,14 +120,9 @@ pub(crate) fn format_count(value: i64, noun: &str) -> String {
     format!("{} {noun}{}", format_number(value), if value == 1 { "" } else { "s" })
 }
 
-/// At most the first `max_characters` characters of `text`, with an ellipsis if it is longer.
-pub(crate) fn clip_to(text: &str, max_characters: usize) -> Cow<'_, str> {
-    text.char_indices().nth(max_characters).map_or(Cow::Borrowed(text), |(end, _)| format!("{}…", &text[..end]).into())
-}
-
 /// Shortens `text` to fit a table cell.
-pub(crate) fn clip(text: &str) -> Cow<'_, str> {
-    clip_to(text, CELL_CHARACTERS_MAX)
+pub(crate) fn clip(text: &str) -> String {
+    text::clip(text, CELL_CHARACTERS_MAX)
 }
 
 /// A cell's shortened text, or a dash if it is absent or empty.
@@ -164,6 +160,5 @@ mod tests {
             [0, 1, 999, 1_234_567].map(|n| format_count(n, "key")),
             ["0 keys", "1 key", "999 keys", "1,234,567 keys"]
         );
-        assert_eq!([clip_to("äöü", 2), clip_to("äö", 2)], ["äö…", "äö"]);
     }
 }

@@ -9,10 +9,10 @@ use litepost_store::admin::SelectedDeadLetters;
 use rusqlite::Connection;
 
 use crate::cached::CachedStatements as _;
+use crate::error::{ErrorContext as _, StoreError};
+use crate::snapshot::SqliteSnapshot;
 use litepost_store::dead::DeadFilter;
 use litepost_store::snapshot::DeadRead as _;
-use crate::snapshot::SqliteSnapshot;
-use crate::error::{ErrorContext as _, StoreError};
 
 const DOING: &str = "listing the selected dead letters in a temporary file";
 

@@ -7,7 +7,8 @@ use std::collections::BTreeSet;
 use std::fs::{self, File, TryLockError};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::error::StoreError;
 use crate::location::{beside, directory};
@@ -78,7 +79,7 @@ pub fn remove_own_partial_copies() {
 }
 
 fn own_stems() -> MutexGuard<'static, BTreeSet<PathBuf>> {
-    OWN_STEMS.lock().unwrap_or_else(PoisonError::into_inner)
+    OWN_STEMS.lock()
 }
 
 fn remove_files(stem: &Path) {

@@ -5,8 +5,10 @@
 
 use std::future::Future;
 use std::pin::Pin;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
+
+use parking_lot::{Condvar, Mutex};
 
 use super::EnqueueResult;
 use crate::enqueue_error::EnqueueError;
@@ -28,13 +30,9 @@ struct ResultSlotsState {
 }
 
 impl ResultSlots {
-    fn lock(&self) -> MutexGuard<'_, ResultSlotsState> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Leaves the answers, in the order of the seats. The first ones stand.
     pub(super) fn answer(&self, answers: Vec<EnqueueResult>) {
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         if inner.answers.is_some() {
             return;
         }
@@ -74,13 +72,13 @@ impl PendingEnqueue {
 
     /// Blocks until the event is committed or refused.
     pub fn wait(self) -> EnqueueResult {
-        let mut inner = self.seats.lock();
+        let mut inner = self.seats.inner.lock();
         loop {
             if let Some(answer) = inner.take(self.seat) {
                 return answer;
             }
             inner.waiting += 1;
-            inner = self.seats.answered.wait(inner).unwrap_or_else(PoisonError::into_inner);
+            self.seats.answered.wait(&mut inner);
             inner.waiting -= 1;
         }
     }
@@ -90,7 +88,7 @@ impl Future for PendingEnqueue {
     type Output = EnqueueResult;
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<EnqueueResult> {
-        let mut inner = self.seats.lock();
+        let mut inner = self.seats.inner.lock();
         if let Some(answer) = inner.take(self.seat) {
             return Poll::Ready(answer);
         }

@@ -6,8 +6,9 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
+
+use parking_lot::Mutex;
 
 use super::prune::TRUNCATE_PATIENCE_MS;
 use super::{CheckpointResult, LaneStore};
@@ -100,7 +101,7 @@ impl LaneStore {
 
         let previous_full_bytes = reserve.full_bytes();
         let size = {
-            let mut peak_footprints = PEAK_FOOTPRINT_BYTES.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut peak_footprints = PEAK_FOOTPRINT_BYTES.lock();
             let peak_footprint_bytes = peak_footprints.entry(database.clone()).or_default();
             space.reserve_size(previous_full_bytes, peak_footprint_bytes)
         };

@@ -4,9 +4,10 @@
 //! (<https://sqlite.org/appfunc.html>). Invariant: rows are taken in ascending order or the read fails, and nothing of a read
 //! that failed is left for the next one.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use litepost_core::{LogChunk, Seq};
+use parking_lot::Mutex;
 use rusqlite::functions::{Context, FunctionFlags};
 use rusqlite::{Connection, ffi};
 
@@ -44,7 +45,7 @@ impl LogScanner {
         // Not DETERMINISTIC, so it is called for every row; DIRECTONLY, so nothing in the file's schema can call it.
         let flags = FunctionFlags::SQLITE_UTF8 | FunctionFlags::SQLITE_DIRECTONLY;
         connection
-            .create_scalar_function("litepost_take", COLUMNS, flags, move |row| shared.lock().take(row))
+            .create_scalar_function("litepost_take", COLUMNS, flags, move |row| shared.0.lock().take(row))
             .doing(DOING)?;
         Ok(Self(scan))
     }
@@ -60,23 +61,18 @@ impl LogScanner {
         if events_max == 0 {
             return Ok(LogChunk::new(Vec::new()));
         }
-        let mut scan = self.lock();
+        let mut scan = self.0.lock();
         scan.decoder.begin(events_max, bytes_max);
         (scan.after, scan.events_left, scan.bytes_max, scan.out_of_order) = (after.0, events_max, bytes_max, false);
         drop(scan);
         let read = connection.prepare_cached(SCAN).and_then(|mut statement| statement.exists([after.0]));
-        let mut scan = self.lock();
+        let mut scan = self.0.lock();
         let chunk = scan.decoder.finish();
         read.doing(DOING)?;
         if scan.out_of_order {
             return Err(StoreError::Corrupt { doing: DOING, code: ffi::SQLITE_CORRUPT });
         }
         Ok(chunk)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, LogScanState> {
-        // Each read sets all of it anew.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -3,6 +3,7 @@
 //! Shared with litepost's other crates; not a stable API. Invariant: only `sync_file`, `create_private` and `open_unless_link` open a file's contents, and
 //! they are never given a database in use, its -wal or its -shm.
 
+mod locks;
 #[cfg(unix)]
 mod unix;
 #[cfg(windows)]
@@ -22,6 +23,7 @@ pub(crate) use files::{
 };
 #[cfg(unix)]
 pub use litepost_store::platform::process_name;
+pub use locks::{HeldLock, held_locks};
 
 /// Identifies a file among those that exist now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -83,25 +83,14 @@ fn held(path: PathBuf, file: &File) -> StoreError {
 
 /// Which process holds the lock, as the kernel's list says: `process 4711 (python -m sqloutbox runservice)`.
 fn holder(file: &File) -> Option<String> {
-    let inode = platform::open_file_id(file).ok()?.inode.to_string();
-    let locks = std::fs::read_to_string("/proc/locks").ok()?;
-    let pid = pid_in(&locks, &inode)?;
+    let inode = platform::open_file_id(file).ok()?.inode;
+    let pid = platform::held_locks().iter().find(|lock| lock.is_flock && lock.inode == inode)?.pid?;
     let command = std::fs::read(PathBuf::from("/proc").join(pid.to_string()).join("cmdline")).unwrap_or_default();
     let words: Vec<String> =
         command.split(|byte| *byte == 0).map(|word| String::from_utf8_lossy(word).into_owned()).collect();
     // A command line may hold secrets further on; its first words say what it is.
     let shown = words.iter().take(4).map(String::as_str).collect::<Vec<_>>().join(" ");
     Some(if shown.trim().is_empty() { format!("process {pid}") } else { format!("process {pid} ({})", shown.trim()) })
-}
-
-/// The holder in a text like `1: FLOCK  ADVISORY  WRITE 4711 08:01:131 0 EOF`. Device numbers differ between file systems
-/// and the list, inodes do not.
-fn pid_in(locks: &str, inode: &str) -> Option<u32> {
-    locks.lines().find_map(|line| {
-        let fields: Vec<&str> = line.split_ascii_whitespace().collect();
-        let held = fields.get(1) == Some(&"FLOCK") && fields.get(5)?.rsplit(':').next() == Some(inode);
-        held.then(|| fields.get(4)?.parse().ok()).flatten()
-    })
 }
 
 #[cfg(test)]
@@ -122,13 +111,5 @@ mod tests {
         assert!(DrainLock::exclusive(folder.path()).is_err());
         drop((DrainLock::shared(folder.path()).unwrap(), one_of_many));
         assert!(folder.path().join(LOCK_FILE).exists());
-    }
-
-    #[test]
-    fn the_holder_is_found_and_who_waits_is_not() {
-        let text = "1: POSIX  ADVISORY  READ 1 08:01:99 0 EOF\n2: FLOCK  ADVISORY  WRITE 4711 08:01:131 0 EOF\n\
-                    2: -> FLOCK  ADVISORY  WRITE 4712 08:01:131 0 EOF\n";
-        assert_eq!(pid_in(text, "131"), Some(4711));
-        assert_eq!(pid_in(text, "99"), None);
     }
 }

@@ -12,8 +12,8 @@ use super::rows::{DELETE_LETTER, DELETE_WAITING};
 use crate::admin::audit;
 use crate::cached::CachedStatements as _;
 use crate::error::{ErrorContext as _, StoreError};
-use litepost_store::operations::AuditAttribution;
 use crate::schema::{self, SchemaState};
+use litepost_store::operations::AuditAttribution;
 
 /// As sqloutbox writes times.
 const NOW: &str = "strftime('%Y-%m-%dT%H:%M:%f+00:00', 'now')";

@@ -6,8 +6,10 @@ use std::collections::HashSet;
 use std::fs::File;
 use std::io::{BufRead as _, BufReader};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use procfs_core::process::MountInfo;
 
 use crate::clock;
 use crate::location::beside;
@@ -15,23 +17,15 @@ use crate::location::beside;
 /// How long the tables are reused, by all databases of this process.
 pub(super) const MOUNT_REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 
-/// A line of `/proc/PID/mountinfo`. The paths keep their escapes.
-struct MountEntry {
-    device: String,
-    /// The mounted file or directory, within its file system.
-    root: PathBuf,
-    mount_point: PathBuf,
-    is_writable: bool,
-}
-
-type MountTable = Vec<MountEntry>;
+/// The lines of `/proc/PID/mountinfo`. Their paths keep their escapes, and a `root` is the mounted path within its file system.
+type MountTable = Vec<MountInfo>;
 
 /// Whether a process can write to the database through a mount that has another -shm beside it.
 pub(super) fn is_mounted_elsewhere(database: &Path) -> bool {
     static TABLES: Mutex<Option<(Instant, Vec<MountTable>)>> = Mutex::new(None);
     let Some(path) = escaped_real_path(database) else { return false };
 
-    let mut cached = TABLES.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut cached = TABLES.lock();
     let now = clock::mono();
     cached.take_if(|(read_at, _)| now >= *read_at + MOUNT_REFRESH_INTERVAL);
     let (_, tables) = cached.get_or_insert_with(|| (now, read_mount_tables()));
@@ -40,12 +34,12 @@ pub(super) fn is_mounted_elsewhere(database: &Path) -> bool {
     let Some((device, path_on_device)) = tables.first().and_then(|own_table| resolve_in_table(own_table, &path)) else {
         return false;
     };
-    let mounts_database =
-        |mount: &&MountEntry| mount.is_writable && mount.device == device && mount.root == path_on_device;
+    let mounts_database = |mount: &&MountInfo| {
+        mount.mount_options.contains_key("rw") && mount.majmin == device && Path::new(&mount.root) == path_on_device
+    };
     let own_shm = Some((device, beside(&path_on_device, "-shm")));
     tables.iter().any(|table| {
-        let has_other_shm =
-            |mount: &MountEntry| resolve_in_table(table, &beside(&mount.mount_point, "-shm")) != own_shm;
+        let has_other_shm = |mount: &MountInfo| resolve_in_table(table, &beside(&mount.mount_point, "-shm")) != own_shm;
         table.iter().filter(mounts_database).any(has_other_shm)
     })
 }
@@ -59,13 +53,18 @@ pub(super) fn is_mounted_here_or_by(pid: i32, database: &Path) -> Option<bool> {
 
     let read_table = |process: &str| {
         let text = std::fs::read(format!("/proc/{process}/mountinfo")).ok().filter(|text| !text.is_empty())?;
-        String::from_utf8_lossy(&text).lines().map(parse_mount_entry).collect::<Option<MountTable>>()
+        String::from_utf8_lossy(&text).lines().map(MountInfo::from_line).collect::<Result<MountTable, _>>().ok()
     };
     let other_table = read_table(&pid.to_string())?;
     let own_table = read_table("self")?;
 
     let (device, path_on_device) = resolve_in_table(&own_table, &escaped_real_path(database)?)?;
-    Some(own_table.iter().chain(&other_table).any(|mount| mount.device == device && mount.root == path_on_device))
+    Some(
+        own_table
+            .iter()
+            .chain(&other_table)
+            .any(|mount| mount.majmin == device && Path::new(&mount.root) == path_on_device),
+    )
 }
 
 /// The real path, as a mount table writes it.
@@ -76,10 +75,10 @@ fn escaped_real_path(path: &Path) -> Option<PathBuf> {
 }
 
 /// The file system that has `path`, and the path within it.
-fn resolve_in_table<'t>(table: &'t [MountEntry], path: &Path) -> Option<(&'t str, PathBuf)> {
+fn resolve_in_table<'t>(table: &'t [MountInfo], path: &Path) -> Option<(&'t str, PathBuf)> {
     let enclosing_mounts = table.iter().filter_map(|mount| Some((mount, path.strip_prefix(&mount.mount_point).ok()?)));
     let (mount, relative_path) = enclosing_mounts.max_by_key(|(mount, _)| mount.mount_point.as_os_str().len())?;
-    Some((&mount.device, mount.root.iter().chain(relative_path).collect()))
+    Some((&mount.majmin, Path::new(&mount.root).iter().chain(relative_path).collect()))
 }
 
 /// The table of each mount namespace, beginning with that of this process.
@@ -93,19 +92,8 @@ fn read_mount_tables() -> Vec<MountTable> {
         let file = BufReader::with_capacity(256, File::open(process.join("mountinfo")).ok()?);
         let mut lines = file.split(b'\n').map_while(Result::ok).peekable();
         let is_new = seen_first_lines.insert(lines.peek()?.clone());
-        is_new.then(|| lines.filter_map(|line| parse_mount_entry(&String::from_utf8_lossy(&line))).collect())
+        is_new.then(|| lines.filter_map(|line| MountInfo::from_line(&String::from_utf8_lossy(&line)).ok()).collect())
     };
 
     ["/proc/self".into()].into_iter().chain(processes.map(|entry| entry.path())).filter_map(read_table).collect()
-}
-
-/// For example `721 603 8:1 /srv/shop/shop.db /data/shop.db rw,relatime - ext4 /dev/sda1 rw`.
-fn parse_mount_entry(line: &str) -> Option<MountEntry> {
-    let [_, _, device, root, mount_point, options, ..] = line.split(' ').collect::<Vec<_>>()[..] else { return None };
-    Some(MountEntry {
-        device: device.into(),
-        root: root.into(),
-        mount_point: mount_point.into(),
-        is_writable: options.starts_with("rw"),
-    })
 }

@@ -7,8 +7,10 @@ use std::path::Path;
 
 use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
 
+use crate::platform::{HeldLock, held_locks};
+
 /// Every connection holds a read lock on this byte of its -shm.
-const CONNECTED_BYTE: &str = "128";
+const CONNECTED_BYTE: u64 = 128;
 /// The list of locks can omit a line while it changes.
 const MAX_READ_ATTEMPTS: usize = 3;
 
@@ -25,16 +27,9 @@ pub(super) fn has_one_link(path: &Path) -> bool {
 
 /// Whether a process in this container is connected to the -shm.
 pub(super) fn is_in_use(shm: &Path) -> bool {
-    let Ok(inode_suffix) = shm.metadata().map(|metadata| format!(":{}", metadata.ino())) else { return false };
+    let Ok(metadata) = shm.metadata() else { return false };
+    let is_connection_lock =
+        |lock: &HeldLock| !lock.is_exclusive && lock.inode == metadata.ino() && lock.last_byte == Some(CONNECTED_BYTE);
 
-    // Every SQLite connection holds a read lock on one byte of its -shm.
-    // For example `1: POSIX  ADVISORY  READ 5546 fe:00:10896646 128 128`. An overlay's device differs from that of `stat`.
-    let is_connection_lock = |line: &str| {
-        let words: Vec<&str> = line.split_whitespace().collect();
-        matches!(words[..], [.., "READ", _, file, _, CONNECTED_BYTE] if file.ends_with(&inode_suffix))
-    };
-
-    // The list of locks can omit a line while it changes, so it is read several times.
-    (0..MAX_READ_ATTEMPTS)
-        .any(|_| std::fs::read_to_string("/proc/locks").is_ok_and(|locks| locks.lines().any(is_connection_lock)))
+    (0..MAX_READ_ATTEMPTS).any(|_| held_locks().iter().any(is_connection_lock))
 }

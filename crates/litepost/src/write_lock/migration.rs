@@ -6,9 +6,10 @@
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rusqlite::{Connection, ffi};
 
 use super::{ReaderWaitBudget, is_wal};
@@ -53,7 +54,7 @@ impl MigrationGuard {
     /// migrations. Call it whenever the file is opened: a schema change since the last time counts as a migration.
     pub fn watch(self: &Arc<Self>, connection: &Connection) {
         let path = connection.path();
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let Some(path) = path else { return };
 
         // Another file's schema is a new baseline, not a migration.
@@ -64,7 +65,7 @@ impl MigrationGuard {
             state.schema = read_schema(connection, cached_schema);
         }
 
-        let mut guards = lock(&GUARDS_BY_PATH);
+        let mut guards = GUARDS_BY_PATH.lock();
         let is_new_path = guards.insert(path.to_owned(), Arc::downgrade(self)).is_none();
         // Remove dropped guards only now and then, because that scans the whole map.
         if is_new_path && guards.len().is_power_of_two() {
@@ -73,17 +74,17 @@ impl MigrationGuard {
     }
 
     pub(super) fn of(connection: &Connection) -> Option<Arc<Self>> {
-        lock(&GUARDS_BY_PATH).get(connection.path()?)?.upgrade()
+        GUARDS_BY_PATH.lock().get(connection.path()?)?.upgrade()
     }
 
     pub(super) fn limit_for_lease(&self, lease_time: Duration) {
-        let budget = &mut lock(&self.state).budget;
+        let budget = &mut self.state.lock().budget;
         budget.limit = budget.limit.min(lease_time / LEASE_SHARE_DIVISOR);
     }
 
     /// Whether a migration has begun, or another thread may be waiting for one. Does not block.
     pub(super) fn may_be_migrating(&self, connection: &Connection) -> bool {
-        self.state.try_lock().map_or(true, |mut state| state.has_new_schema(connection))
+        self.state.try_lock().is_none_or(|mut state| state.has_new_schema(connection))
     }
 
     /// If the application has changed the schema, waits for the rest of its migration, which a commit by the relay
@@ -91,7 +92,7 @@ impl MigrationGuard {
     /// meanwhile.
     pub(super) fn wait_for_migration(&self, connection: &Connection) -> rusqlite::Result<()> {
         let called_at = clock::mono();
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
 
         if state.has_new_schema(connection) {
             let started_at = clock::mono();
@@ -169,8 +170,4 @@ fn data_version_unless_in_use(connection: &Connection) -> Option<i64> {
 
 fn query_without_waiting<T: rusqlite::types::FromSql>(connection: &Connection, sql: &str) -> Option<T> {
     busy::without_waiting(|| connection.prepare_cached(sql)?.query_row([], |row| row.get(0))).ok()
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,10 +1,10 @@
 //! Dead letters by filter: each condition picks what it says, and all of them together.
 
 use litepost::SqliteStore;
-use litepost_store::dead::{DeadFilter, DeadSummary};
-use litepost_store::StoredValue;
-use litepost_store::operations::{AuditAttribution, Operator};
 use litepost_core::Millis;
+use litepost_store::StoredValue;
+use litepost_store::dead::{DeadFilter, DeadSummary};
+use litepost_store::operations::{AuditAttribution, Operator};
 
 use crate::support::{file, open};
 
@@ -36,7 +36,10 @@ fn a_letter_that_is_no_utf8_is_listed_shown_and_discarded_like_any_other() {
     let whole = SqliteStore::read_through(&app, |snapshot| litepost_store::dead::show(snapshot, 1)).unwrap().unwrap();
     assert_eq!(whole.payload, StoredValue::Blob(b"z\xff".to_vec()), "the bytes that it has");
     let who = AuditAttribution { actor: "test".into(), reason: None };
-    assert_eq!(Operator::open(&SqliteStore::new(&file.path), who).unwrap().discard(&DeadFilter::default()).unwrap().len(), 2);
+    assert_eq!(
+        Operator::open(&SqliteStore::new(&file.path), who).unwrap().discard(&DeadFilter::default()).unwrap().len(),
+        2
+    );
 }
 
 #[test]

@@ -6,9 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use litepost::SqliteStore;
 use litepost::StoreError;
 use litepost::lanes::{LaneAssignment, LaneStore, LeaseClaim, LeaseResponse, StartPosition};
-use litepost_store::operations::{AuditAttribution, Operator};
 use litepost_core::pipeline::{BlockedGroup, BlockedState, Settlement};
 use litepost_core::{Event, Millis, Ordering, OrderingGroup, OrderingGroupKind, Seq, TopicFilter};
+use litepost_store::operations::{AuditAttribution, Operator};
 use proptest::prelude::*;
 
 use crate::support::{File, file, open};

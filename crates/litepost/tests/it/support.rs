@@ -2,12 +2,12 @@
 
 use std::path::{Path, PathBuf};
 
+use litepost::connection::{self, AccessMode};
+use litepost::{NewEvent, schema};
 use litepost::{SqliteStore, StoreError};
 use litepost_core::Millis;
 use litepost_store::Store as _;
 use litepost_store::status::{self, FileStatus};
-use litepost::connection::{self, AccessMode};
-use litepost::{NewEvent, schema};
 use rusqlite::{Connection, TransactionBehavior};
 use tempfile::TempDir;
 

@@ -2,13 +2,13 @@
 
 use litepost::SqliteStore;
 use litepost::lanes::{LaneStore, LeaseClaim, LeaseResponse, RetentionPolicy, StartPosition};
-use litepost_store::operations::{AuditAttribution, Operator};
 use litepost::{
     Durability, EnqueueError, Enqueued, GroupWriter, NewEvent, Outbox, VerifyProblem, enqueue, enqueue_many,
     verify_file,
 };
 use litepost_core::pipeline::{DeadLetter, DeliveryCounters, Settlement};
 use litepost_core::{DeadReason, Millis, Seq};
+use litepost_store::operations::{AuditAttribution, Operator};
 use rusqlite::{Connection, TransactionBehavior, params};
 
 use crate::support::{File, file, open};

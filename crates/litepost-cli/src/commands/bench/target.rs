@@ -4,7 +4,7 @@
 //! from differs, and that it takes all of them.
 
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
@@ -13,6 +13,7 @@ use litepost_core::{HeaderFilter, Outcome, Seq, TopicFilter, Unavailable};
 use litepost_relay::config::LoadPurpose;
 use litepost_relay::relay::{DestinationConfig, Relay, RelayConfig, SourceConfig, StartPosition};
 use litepost_relay::sink::{Batch, Sink, SinkContext, SinkFactory};
+use parking_lot::Mutex;
 use rusqlite::TransactionBehavior;
 use serde::Serialize;
 use tokio_util::sync::CancellationToken;
@@ -149,7 +150,7 @@ fn singles(
 
 fn confirmed(seen: &ConfirmationTimes, seq: Seq, began: Instant) -> Result<Instant, CommandError> {
     loop {
-        let found = seen.lock().unwrap_or_else(PoisonError::into_inner).iter().rev().find(|one| one.0 == seq).copied();
+        let found = seen.lock().iter().rev().find(|one| one.0 == seq).copied();
         if let Some((_, at)) = found {
             return Ok(at);
         }
@@ -193,7 +194,7 @@ impl Sink for TimingSink {
             let outcomes = self.sink.deliver(batch).await;
             let at = clock::start();
             let all = batch.events.iter().zip(&outcomes).filter(|(_, outcome)| **outcome == Outcome::Delivered);
-            self.seen.lock().unwrap_or_else(PoisonError::into_inner).extend(all.map(|(event, _)| (event.seq, at)));
+            self.seen.lock().extend(all.map(|(event, _)| (event.seq, at)));
             outcomes
         })
     }

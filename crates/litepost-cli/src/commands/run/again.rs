@@ -6,13 +6,14 @@
 
 use std::collections::HashSet;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::SystemTime;
 
 use litepost_relay::config::{App, Config, ConfigError, LoadPurpose, Severity, one_line};
 use litepost_relay::relay::{RelayConfig, ReloadReport, Reloader, SourceConfig};
 use litepost_relay::stores::OutboxLocation;
 use litepost_store::operations::{AuditAttribution, Operator};
+use parking_lot::Mutex;
 use serde_json::{Value as Json, json};
 
 use super::registration::RelayRegistrar;
@@ -32,11 +33,11 @@ pub(super) struct ServedFiles(Arc<Mutex<Vec<PathBuf>>>);
 impl ServedFiles {
     pub(super) fn set(&self, config: &RelayConfig) {
         let paths = config.sources.iter().map(|source| source.path.clone()).collect();
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = paths;
+        *self.0.lock() = paths;
     }
 
     pub(super) fn get(&self) -> Vec<PathBuf> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.0.lock().clone()
     }
 }
 

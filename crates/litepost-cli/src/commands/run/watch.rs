@@ -5,10 +5,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, SystemTime};
 
 use litepost_relay::config::Config;
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::clock;
@@ -69,7 +70,7 @@ impl CodeWatcher {
         let code_directories = code_directories.map(|directory| std::path::absolute(&directory).unwrap_or(directory));
 
         let paths = code_directories.chain(config.source.path.clone()).chain([config.folder.join(".env")]).collect();
-        *self.state.paths.lock().unwrap_or_else(PoisonError::into_inner) = paths;
+        *self.state.paths.lock() = paths;
     }
 
     /// Completes when a file has changed since the last call.
@@ -80,7 +81,7 @@ impl CodeWatcher {
 
 impl CodeWatcherState {
     fn scan_files(&self) -> WatchScan {
-        let paths = self.paths.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let paths = self.paths.lock().clone();
         paths.into_iter().map(|path| (path.clone(), read_file_stamps(path))).collect()
     }
 }

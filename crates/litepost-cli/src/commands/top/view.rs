@@ -200,9 +200,9 @@ fn last_line(screen: &ScreenState) -> Line<'static> {
 pub(super) mod tests {
     use std::time::Duration;
 
-    use litepost_store::operations::PauseRecord;
     use litepost_core::Millis;
     use litepost_store::health::HealthProblem;
+    use litepost_store::operations::PauseRecord;
     use litepost_store::status::OutboxSize;
     use ratatui::Terminal;
     use ratatui::backend::TestBackend;

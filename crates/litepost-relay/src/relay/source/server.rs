@@ -2,13 +2,14 @@
 //!
 //! Invariants: the relay never creates the tables, and closes a replaced outbox before it opens the new one.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use litepost_core::Millis;
 use litepost_engine::{Dispatcher, LaneReport, OpenOutbox};
 use litepost_postgres::PostgresStore;
 use litepost_store::{Store as _, StoreError, StoreReader};
+use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
@@ -196,7 +197,7 @@ async fn watch_identity(
     let token_for_check = replaced_token.clone();
     let polled_store = store.clone();
     let has_identity_changed = Arc::new(move || -> Result<bool, StoreError> {
-        let mut reader_slot = cached_reader.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut reader_slot = cached_reader.lock();
         let reader = reader_slot.take().map_or_else(|| store.reader(), Ok)?;
         let snapshot = reader_slot.insert(reader).snapshot()?;
 

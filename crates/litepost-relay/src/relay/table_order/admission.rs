@@ -3,16 +3,16 @@
 //! Invariant: only a table that is delivering, is unavailable or has lost data is awaited without a time limit.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Instant;
 
 use litepost_core::{Millis, UnavailableKind};
 use litepost_engine::DrainOutcome;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::earlier_table::{PendingTable, TableState};
 use super::file::{FileProgress, TableFile};
-use super::lock;
 
 /// A command such as `adopt` reaches the files one by one, and each lane notices it at its next attempt. The first table to
 /// continue must not overtake the others.
@@ -157,7 +157,7 @@ impl EarlierTables {
 
     /// Adds `waited_ms` to the wait for a stalled table's first pending statement. Returns whether to keep waiting.
     fn extend_stall(&self, earlier_table: &str, pending: &PendingTable, waited_ms: i64, max_wait_ms: i64) -> bool {
-        let mut stalls = lock(&self.stalls);
+        let mut stalls = self.stalls.lock();
         let stall = stalls.entry(earlier_table.to_owned()).or_default();
         if stall.created_at != pending.first_created_at {
             *stall = Stall { created_at: pending.first_created_at, ..Stall::default() };

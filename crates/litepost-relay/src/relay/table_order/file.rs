@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Instant;
 
 use litepost::StoreError;
@@ -12,10 +12,10 @@ use litepost::sqloutbox::{TableBacklog, TableBacklogReader};
 use litepost_core::{Millis, Seq, Unavailable};
 use litepost_engine::{DrainOutcome, LaneId, LaneReport};
 use litepost_store::status;
+use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
 use super::earlier_table::has_lost_data;
-use super::lock;
 use crate::clock;
 use crate::stores::OutboxLocation;
 
@@ -110,7 +110,7 @@ impl TableFile {
     pub(in crate::relay) async fn close(self: Arc<Self>) {
         self.progress.send_modify(|progress| progress.is_open = false);
 
-        let disconnect = move || lock(&self.reads).connection = None;
+        let disconnect = move || self.reads.lock().connection = None;
         let _ = tokio::task::spawn_blocking(disconnect).await;
     }
 
@@ -155,12 +155,12 @@ impl TableFile {
 
     /// The signal with which the destination's later tables end this table's wait for a full batch.
     pub(super) fn flush_requests(&self, destination: &Arc<str>) -> Arc<Notify> {
-        Arc::clone(lock(&self.flush_requests).entry(Arc::clone(destination)).or_default())
+        Arc::clone(self.flush_requests.lock().entry(Arc::clone(destination)).or_default())
     }
 
     /// Whether a read that began after `instant` has found no loss, and no pending statement as old as `created_at`. Blocks.
     pub(super) fn is_known_clear_through(&self, destination: &str, instant: Instant, created_at: Millis) -> bool {
-        let backlog = lock(&self.reads).cached_since(destination, instant).filter(|backlog| !has_lost_data(backlog));
+        let backlog = self.reads.lock().cached_since(destination, instant).filter(|backlog| !has_lost_data(backlog));
         backlog
             .is_some_and(|backlog| backlog.first_created_at().is_none_or(|oldest_pending| created_at < oldest_pending))
     }
@@ -168,7 +168,7 @@ impl TableFile {
     /// Reads the destination's current backlog. Blocks.
     pub(super) fn read_backlog(&self, destination: &Arc<str>) -> Result<Arc<TableBacklog>, StoreError> {
         let requested_at = clock::instant();
-        let mut reads = lock(&self.reads);
+        let mut reads = self.reads.lock();
         // A read that began while this call waited for the lock is recent enough.
         if let Some(backlog) = reads.cached_since(destination, requested_at) {
             return Ok(backlog);

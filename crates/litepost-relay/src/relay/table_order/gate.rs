@@ -1,18 +1,18 @@
 //! Makes one lane wait for the earlier tables.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
 use litepost_core::{EventRef, Seq, Unavailable, UnavailableKind};
 use litepost_engine::table_gate::TableGate;
 use litepost_engine::{DrainOutcome, LaneId};
+use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use super::admission::{Admission, Blocker, EarlierTables, OfferedStatements, WaitScope};
 use super::earlier_table::TableState;
 use super::file::{LaneProgress, TableFile};
-use super::lock;
 use crate::clock;
 
 const LOG_AFTER_MS: i64 = 10_000;
@@ -64,7 +64,7 @@ impl LaneGate {
     /// was first offered, so that time is remembered.
     fn record_offer(&self, events: &[EventRef]) -> OfferedStatements {
         let newest_seq = events.iter().map(|event| event.seq).max().unwrap_or_default();
-        let mut newest_offered = lock(&self.newest_offered);
+        let mut newest_offered = self.newest_offered.lock();
         newest_offered.take_if(|(seq, _)| *seq < newest_seq);
         let (_, committed_by) = *newest_offered.get_or_insert_with(|| (newest_seq, clock::instant()));
 
@@ -103,7 +103,7 @@ impl LaneGate {
 
             // Returning reports an outage or its end, once. After that the lane waits here, and not for its circuit
             // breaker, so that a chain of tables resumes at once.
-            let previous_error = std::mem::replace(&mut *lock(&self.awaited_error), error.clone());
+            let previous_error = std::mem::replace(&mut *self.awaited_error.lock(), error.clone());
             let is_reported = error == previous_error && error.is_some() == self.lane_progress().outage.is_some();
             if !is_reported || stop.is_cancelled() {
                 return error.map(unsent_outage).map_or(Ok(()), Err);
@@ -145,7 +145,7 @@ impl TableGate for LaneGate {
     fn report_release(&self) {
         self.file.update_lane(&self.lane, |progress| progress.cursor = None);
         // A command may rewind the tables now.
-        *lock(&self.newest_offered) = None;
+        *self.newest_offered.lock() = None;
     }
 
     fn report_end(&self, outcome: &DrainOutcome) {
@@ -169,7 +169,7 @@ impl TableGate for LaneGate {
             let statements = self.record_offer(events);
             match self.check_admission(&statements, /* waited_ms */ 0).await? {
                 Admission::Granted { count, finished_tables } => {
-                    *lock(&self.finished_tables) = finished_tables;
+                    *self.finished_tables.lock() = finished_tables;
                     Ok(count)
                 }
                 Admission::Blocked(blocker) => self.wait_for_admission(blocker, statements, stop).await.map(|()| 0),
@@ -191,7 +191,7 @@ impl TableGate for LaneGate {
     }
 
     fn finished_tables(&self) -> Vec<String> {
-        lock(&self.finished_tables).clone()
+        self.finished_tables.lock().clone()
     }
 }
 

@@ -1,10 +1,10 @@
 //! A SQL target that was put back to an earlier state: nothing goes on as if it had everything, and it gets what it lacks once.
 
-use litepost_store::operations::OperationScope;
 use litepost_core::Seq;
 use litepost_relay::config::{Config, LoadPurpose, OutboxFile};
 use litepost_relay::relay::{DrainOutcome, RunReport};
 use litepost_relay::remote::{self, RemoteLoss};
+use litepost_store::operations::OperationScope;
 
 use crate::desk::{Desk, errors, only};
 use crate::operate::operator;

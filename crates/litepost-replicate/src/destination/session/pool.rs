@@ -3,11 +3,12 @@
 //! Invariants: a source holds a connection only for one query or transaction. Transactions that are sent in parts never hold
 //! all connections, so a copy does not delay small changes.
 
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use litepost_core::{Millis, Unavailable, UnavailableKind};
 use litepost_store::clock;
+use parking_lot::{Condvar, Mutex};
 
 use super::{StepFault, TargetSession, TransactionStep, unavailable};
 use crate::Error;
@@ -52,7 +53,7 @@ struct ConnectionPermit {
 
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
-        let mut state = self.pool.lock_state();
+        let mut state = self.pool.state.lock();
         state.borrowed_count -= 1;
         state.long_transaction_count -= usize::from(self.is_long_transaction);
         self.pool.state_changed.notify_all();
@@ -68,7 +69,7 @@ struct BorrowedSession {
 
 impl BorrowedSession {
     fn return_to_pool(self) {
-        let mut state = self.permit.pool.lock_state();
+        let mut state = self.permit.pool.state.lock();
         state.idle_sessions.push((self.session, clock::mono()));
 
         if !state.has_cleanup_thread {
@@ -87,7 +88,7 @@ fn close_idle_sessions(pool: &Weak<SessionPool>) {
         std::thread::sleep(IDLE_TIMEOUT);
 
         let Some(pool) = pool.upgrade() else { return };
-        let mut state = pool.lock_state();
+        let mut state = pool.state.lock();
         state.idle_sessions.retain(|(_, last_used_at)| *last_used_at > sleep_started_at);
         if state.idle_sessions.is_empty() {
             state.has_cleanup_thread = false;
@@ -99,10 +100,6 @@ fn close_idle_sessions(pool: &Weak<SessionPool>) {
 impl SessionPool {
     pub(in crate::destination) fn new(connect: Box<ConnectFn>) -> Arc<Self> {
         Arc::new(Self { connect, state: Mutex::default(), state_changed: Condvar::new() })
-    }
-
-    fn lock_state(&self) -> MutexGuard<'_, PoolState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// A session that borrows its connections from this pool.
@@ -120,14 +117,12 @@ impl SessionPool {
         timeout: Duration,
         work: impl FnOnce() -> T,
     ) -> T {
-        self.lock_state().is_draining = true;
-        drop(
-            self.state_changed.wait_timeout_while(self.lock_state(), timeout, |state| state.long_transaction_count > 0),
-        );
+        self.state.lock().is_draining = true;
+        self.state_changed.wait_while_for(&mut self.state.lock(), |state| state.long_transaction_count > 0, timeout);
 
         let result = work();
 
-        self.lock_state().is_draining = false;
+        self.state.lock().is_draining = false;
         self.state_changed.notify_all();
         result
     }
@@ -139,10 +134,8 @@ impl SessionPool {
                 || (is_long_transaction && (state.long_transaction_count == MAX_LONG_TRANSACTIONS || state.is_draining))
         };
         let timeout = if is_long_transaction { super::WHOLE_TABLE_TIMEOUT } else { MAX_CONNECTION_WAIT };
-        let (mut state, wait_result) = self
-            .state_changed
-            .wait_timeout_while(self.lock_state(), timeout, is_full)
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
+        let wait_result = self.state_changed.wait_while_for(&mut state, is_full, timeout);
         if wait_result.timed_out() {
             return Err(unavailable(UnavailableKind::Busy, "all connections to the target are in use").into());
         }
@@ -161,7 +154,7 @@ impl SessionPool {
 
     /// Connects. During an outage, only one source at a time waits for the server, and the others get its last error.
     fn open_session(&self) -> Result<Box<dyn TargetSession>, Error> {
-        if let Some((outage, is_probing)) = &mut self.lock_state().outage
+        if let Some((outage, is_probing)) = &mut self.state.lock().outage
             && std::mem::replace(is_probing, true)
         {
             return Err(Error::Target(outage.clone()));
@@ -169,7 +162,7 @@ impl SessionPool {
 
         let result = (self.connect)();
         let is_probing = false;
-        self.lock_state().outage =
+        self.state.lock().outage =
             if let Err(Error::Target(outage)) = &result { Some((outage.clone(), is_probing)) } else { None };
         result
     }
@@ -203,7 +196,7 @@ impl PooledSession {
                 return result;
             };
 
-            self.pool.lock_state().idle_sessions.clear();
+            self.pool.state.lock().idle_sessions.clear();
             if !std::mem::take(&mut may_retry) || !borrowed_session.is_reused || outage.kind == UnavailableKind::Timeout
             {
                 return result;

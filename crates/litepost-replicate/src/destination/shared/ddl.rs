@@ -4,11 +4,12 @@
 //! blocks every source, so it soon gives up, and a process tries it again only after a pause.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use litepost_core::{Millis, Unavailable, UnavailableKind};
 use litepost_store::clock;
+use parking_lot::Mutex;
 
 use super::{CREATION_LOCK_SQL, SourceTag, copies};
 use crate::Error;
@@ -152,7 +153,7 @@ impl DdlGate {
         read_layouts: impl Fn(&mut dyn TargetSession) -> Result<ReplicaLayout, Error>,
     ) -> Result<ReplicaLayout, OperationFailure> {
         // This has the time when each table was last found in use. Holding it lets one source at a time alter tables.
-        let mut busy_tables = self.busy_tables.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut busy_tables = self.busy_tables.lock();
         for _ in 0..MAX_ROUNDS {
             let layouts = read_layouts(session)?;
             if !layouts.tables.values().any(TableLayout::needs_column_changes) {

@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use litepost::SqliteStore;
-use litepost_store::operations::{AuditAttribution, Operator};
 use litepost_core::pipeline::DeliveryOrder;
 use litepost_core::{Event, EventRef, Lane, LogChunk, Ordering, Outcome, Seq, UnavailableKind};
 use litepost_engine::sink::{Batch, LogPeek, Sink, SinkContext};
+use litepost_store::operations::{AuditAttribution, Operator};
 use rusqlite::Connection;
 use rusqlite::backup::Backup;
 

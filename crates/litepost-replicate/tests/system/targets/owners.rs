@@ -1,8 +1,8 @@
 //! A target table has the rows of one source, and no values that the user has left out go unmentioned.
 
 use litepost::SqliteStore;
-use litepost_store::operations::{AuditAttribution, Operator};
 use litepost_replicate::{Error, Replication, ReplicationOptions};
+use litepost_store::operations::{AuditAttribution, Operator};
 use rusqlite::backup::Backup;
 
 use super::{App, Server};
@@ -40,7 +40,10 @@ pub(super) fn an_original_stops_once_its_adopted_copy_has_the_table(server: &Ser
     original.sync("");
     let mut copy = App::new(server, "");
     Backup::new(&original.db, &mut copy.db).unwrap().step(-1).unwrap();
-    Operator::open(&SqliteStore::new(&copy.path), AuditAttribution { actor: "test".into(), reason: None }).unwrap().adopt().unwrap();
+    Operator::open(&SqliteStore::new(&copy.path), AuditAttribution { actor: "test".into(), reason: None })
+        .unwrap()
+        .adopt()
+        .unwrap();
     copy.sync("INSERT INTO twin VALUES (2)");
     assert!(original.refusal("INSERT INTO twin VALUES (3)").contains("replica of another database"));
     assert_eq!(server.sql("SELECT id FROM twin ORDER BY id"), "1\n2");

@@ -3,10 +3,11 @@
 //! Called by the sink. Invariant: what librdkafka complains of is kept, so that an outage can say why.
 
 use std::collections::HashSet;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use litepost_core::{Rejection, Unavailable, UnavailableKind};
+use parking_lot::Mutex;
 use rdkafka::ClientContext;
 use rdkafka::config::{FromClientConfigAndContext as _, RDKafkaLogLevel};
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
@@ -32,7 +33,7 @@ impl ClientContext for LastClientError {
     fn error(&self, error: KafkaError, reason: &str) {
         let Some(code) = error.rdkafka_error_code() else { return };
         // That no broker is left is the consequence of what was said before.
-        let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.0.lock();
         // A refused login stays the cause when another broker of the list is merely unreachable.
         let is_denial = |code| errors::kind(code) == UnavailableKind::Denied;
         let hides_denial = last.as_ref().is_some_and(|(known, _)| is_denial(*known)) && !is_denial(code);
@@ -163,7 +164,7 @@ impl Producer {
 
 impl LastClientError {
     fn last(&self) -> Option<(RDKafkaErrorCode, String)> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.0.lock().clone()
     }
 }
 

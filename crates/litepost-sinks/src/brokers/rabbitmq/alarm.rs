@@ -3,12 +3,13 @@
 //! Such a connection cannot be closed: if it is dropped, its socket, thread and buffers remain until the alarm ends.
 //! Invariant: a destination opens no connection for delivery while it knows of a blocked one.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::stream::BoxStream;
 use futures_util::{FutureExt as _, StreamExt as _};
 use lapin::Event;
+use parking_lot::Mutex;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The client never answers a request to close that races with a failure of the connection.
@@ -39,7 +40,7 @@ impl WatchedConnection {
 
     /// The broker's reason, such as "low on disk", while the connection is alive and blocked.
     pub(super) fn alarm(&self) -> Option<String> {
-        let mut notifications = self.notifications.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut notifications = self.notifications.lock();
         while let Some(event) = notifications.unread.next().now_or_never().flatten() {
             match event {
                 Event::ConnectionBlocked(reason) => notifications.alarm = Some(reason),
@@ -88,13 +89,13 @@ pub(super) struct AlarmMonitor {
 impl AlarmMonitor {
     pub(super) fn keep_if_blocked(&self, connection: &Arc<WatchedConnection>) {
         if connection.alarm().is_some() {
-            *self.blocked_connection.lock().unwrap_or_else(PoisonError::into_inner) = Some(Arc::clone(connection));
+            *self.blocked_connection.lock() = Some(Arc::clone(connection));
         }
     }
 
     /// The reason of the current alarm. Releases the connection once there is none.
     pub(super) fn current_alarm(&self) -> Option<String> {
-        let mut connection = self.blocked_connection.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut connection = self.blocked_connection.lock();
         let reason = connection.as_ref()?.alarm();
         if reason.is_none() {
             *connection = None;

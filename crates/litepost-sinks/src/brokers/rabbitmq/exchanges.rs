@@ -5,12 +5,12 @@
 //! broker again when it is retried.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use lapin::options::ExchangeDeclareOptions;
 use lapin::types::FieldTable;
 use lapin::{Channel, ExchangeKind};
 use litepost_core::{Rejection, Seq};
+use parking_lot::Mutex;
 
 use super::alarm::WatchedConnection;
 
@@ -29,13 +29,9 @@ enum ExchangeState {
 }
 
 impl KnownExchanges {
-    fn lock(&self) -> MutexGuard<'_, HashMap<String, ExchangeState>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Whether the broker must be asked before the event at `seq` is sent to `exchange`.
     pub(super) fn needs_check(&self, exchange: &str, seq: Seq) -> bool {
-        match self.lock().get(exchange) {
+        match self.0.lock().get(exchange) {
             // The default exchange always exists, and may not be declared.
             None => !exchange.is_empty(),
             Some(ExchangeState::Usable) => false,
@@ -45,7 +41,7 @@ impl KnownExchanges {
 
     /// The rejection for the event at `seq`, if `exchange` is known to be missing.
     pub(super) fn hold_if_missing(&self, exchange: &str, seq: Seq) -> Option<Rejection> {
-        let mut exchanges = self.lock();
+        let mut exchanges = self.0.lock();
         let ExchangeState::Missing { rejection, last_held } = exchanges.get_mut(exchange)? else { return None };
         *last_held = seq.max(*last_held);
         Some(rejection.clone())
@@ -63,7 +59,7 @@ impl KnownExchanges {
     }
 
     fn record(&self, exchange: &str, state: ExchangeState) {
-        let mut exchanges = self.lock();
+        let mut exchanges = self.0.lock();
         if exchanges.len() >= REMEMBERED_MAX {
             exchanges.clear();
         }

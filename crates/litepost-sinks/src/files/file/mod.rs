@@ -13,7 +13,7 @@ mod recent;
 mod writer;
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 use futures_util::future::BoxFuture;
 use litepost_connect::settings;
@@ -21,6 +21,7 @@ use litepost_core::pipeline::DeliveryOrder;
 use litepost_core::{
     DeliveryStop, EventRef, Ordering, Outcome, Rejection, Seq, StopReason, Unavailable, UnavailableKind, line_hash,
 };
+use parking_lot::Mutex;
 use serde::Deserialize;
 
 use self::journal::Journal;
@@ -90,7 +91,7 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
 
 /// The file that all sinks of a destination share.
 fn shared(path: &Path, destination: &Arc<str>) -> Arc<SharedEventFile> {
-    let mut all = OPEN.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut all = OPEN.lock();
     all.retain(|open| open.file.strong_count() > 0);
     let known = all.iter().find(|open| open.path == path && open.destination == *destination);
     known.and_then(|open| open.file.upgrade()).unwrap_or_else(|| {
@@ -191,7 +192,7 @@ async fn blocking<T: Send + 'static>(
 ) -> Result<T, Unavailable> {
     let open = Arc::clone(open);
     let task = tokio::task::spawn_blocking(move || {
-        let mut open = open.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut open = open.lock();
         let done = work(&mut open);
         if done.is_err() {
             // Whatever is wrong with the file, the next attempt looks at it afresh.

@@ -7,9 +7,10 @@ use std::convert::Infallible;
 use std::future::{Ready, ready};
 use std::io;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_postgres::tls::{ChannelBinding, TlsConnect, TlsStream};
 use tokio_postgres::{Client, Error};
@@ -20,7 +21,7 @@ pub(super) async fn is_direct(client: &Client) -> Result<bool, Error> {
     // recorder serves as both the stream and its TLS connector.
     let recorder = RecordingStream::default();
     client.cancel_token().cancel_query_raw(recorder.clone(), recorder.clone()).await?;
-    let cancel_request = recorder.written_bytes.lock().unwrap_or_else(PoisonError::into_inner).clone();
+    let cancel_request = recorder.written_bytes.lock().clone();
 
     let backend_pid: i32 = client.query_typed_one("SELECT pg_catalog.pg_backend_pid()", &[]).await?.try_get(0)?;
     // The request ends with the process id and a key, four bytes each.
@@ -43,7 +44,7 @@ impl AsyncRead for RecordingStream {
 
 impl AsyncWrite for RecordingStream {
     fn poll_write(self: Pin<&mut Self>, _: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        self.written_bytes.lock().unwrap_or_else(PoisonError::into_inner).extend_from_slice(bytes);
+        self.written_bytes.lock().extend_from_slice(bytes);
         Poll::Ready(Ok(bytes.len()))
     }
 

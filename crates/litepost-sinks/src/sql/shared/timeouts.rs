@@ -6,10 +6,11 @@
 //! when its trial cannot commit, so the ledger never holds a rejected event.
 
 use std::collections::{HashMap, HashSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use litepost_core::{EventRef, Ordering, Rejection, RetryHint, Seq, line_hash as group_hash};
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::sink::SinkContext;
 
@@ -81,7 +82,7 @@ pub(crate) struct LaneTimeouts {
 impl LaneTimeouts {
     fn lock_state(&self) -> MutexGuard<'_, TimeoutState> {
         let TimeoutTracker(state) = &self.tracker;
-        state.lock().unwrap_or_else(PoisonError::into_inner)
+        state.lock()
     }
 
     fn event_key(&self, event: &EventRef) -> (Arc<str>, Seq) {

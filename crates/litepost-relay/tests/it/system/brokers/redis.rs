@@ -1,9 +1,9 @@
 //! Redis Streams, on a real server, consumed by redis-py.
 
-use litepost::SqliteStore;
 use litepost::NewEvent;
-use litepost_store::operations::{AuditAttribution, Operator};
+use litepost::SqliteStore;
 use litepost_relay::relay::DrainOutcome;
+use litepost_store::operations::{AuditAttribution, Operator};
 use litepost_testkit::conformance::{
     Desk, Duplicates, Harness, MIB, Received, Target, Traits, WRONG_PASSWORD, consume_with, judge,
 };
@@ -29,7 +29,10 @@ impl RedisHarness {
 
 /// Whether `litepost where` reports the event at `seq` as possibly lost.
 pub(crate) fn is_possibly_lost(desk: &Desk, seq: usize) -> bool {
-    let found = SqliteStore::read_through(desk.outbox(), |snapshot| litepost_store::locate::locate(snapshot, &desk.sent()[seq - 1].id, &[], |_, _| {})).unwrap();
+    let found = SqliteStore::read_through(desk.outbox(), |snapshot| {
+        litepost_store::locate::locate(snapshot, &desk.sent()[seq - 1].id, &[], |_, _| {})
+    })
+    .unwrap();
     found.destinations[0].state == litepost_store::locate::DeliveryState::PossiblyLost
 }
 

@@ -1,10 +1,10 @@
 //! Redis Cluster with three real nodes, consumed by redis-py; and what `check --connect` finds on other deployments.
 
-use litepost::SqliteStore;
 use litepost::NewEvent;
-use litepost_store::operations::{AuditAttribution, Operator, RewindTo};
+use litepost::SqliteStore;
 use litepost_core::Seq;
 use litepost_relay::relay::DrainOutcome;
+use litepost_store::operations::{AuditAttribution, Operator, RewindTo};
 use litepost_testkit::conformance::{Desk, Duplicates, consume_with, judge};
 use litepost_testkit::servers::{Redis, RedisCluster, free_port};
 
@@ -75,8 +75,11 @@ fn each_event_arrives_once_through_crashes_new_lanes_and_a_moving_slot() {
 
     // The slots still have records of the last batch, and a rewind must not be taken for a repeat.
     let (last, before) = (desk.number("SELECT max(seq) FROM litepost_outbox"), length(&cluster, "k1"));
-    let operator =
-        Operator::open(&SqliteStore::new(desk.path("shop.db")), AuditAttribution { actor: "test".into(), reason: None }).unwrap();
+    let operator = Operator::open(
+        &SqliteStore::new(desk.path("shop.db")),
+        AuditAttribution { actor: "test".into(), reason: None },
+    )
+    .unwrap();
     operator.reapply(true).rewind("shop.out", RewindTo::Seq(Seq(last - 5))).unwrap();
     desk.drain_everything();
     assert_eq!(length(&cluster, "k1"), before + 1);
