@@ -90,7 +90,7 @@ impl TypedValueParser for OutboxNameParser {
         value: &OsStr,
     ) -> Result<OutboxLocation, clap::Error> {
         match postgres_url(value) {
-            Some(url) => url.map(|url| url.register()).map_err(|why| invalid(arg, &why)),
+            Some(url) => url.map(|url| url.location()).map_err(|why| invalid(arg, &why)),
             None => DatabaseNameParser.parse_ref(command, arg, value).map(OutboxLocation::File),
         }
     }

@@ -1,7 +1,6 @@
 //! What `litepost blocked` and `litepost dead list` share: a row for each event, followed by its payload and its error.
 
 use std::collections::HashMap;
-use std::path::PathBuf;
 use std::sync::Arc;
 
 use comfy_table::Table;
@@ -13,7 +12,7 @@ use crate::places::OutboxSelection;
 
 /// `max_attempts` by outbox and destination. It is empty without a configuration.
 pub(crate) struct AttemptLimits {
-    by_outbox: HashMap<PathBuf, HashMap<Arc<str>, u32>>,
+    by_outbox: HashMap<OutboxLocation, HashMap<Arc<str>, u32>>,
 }
 
 impl AttemptLimits {
@@ -24,13 +23,13 @@ impl AttemptLimits {
             let limits = routes
                 .filter_map(|(destination, policy)| Some((Arc::clone(&destination.name), policy.retry.max_attempts?)));
             let limits = limits.collect();
-            (outbox.path, limits)
+            (outbox.location, limits)
         });
         Self { by_outbox: limits_by_outbox.collect() }
     }
 
     pub(crate) fn max_attempts(&self, location: &OutboxLocation, destination: &str) -> Option<u32> {
-        self.by_outbox.get(location.name())?.get(destination).copied()
+        self.by_outbox.get(location)?.get(destination).copied()
     }
 }
 

@@ -81,7 +81,7 @@ pub(crate) fn run<'a>(
     let mut is_stopped = false;
 
     for &outbox in outboxes {
-        let folder = outbox.location.name().parent();
+        let folder = outbox.location.file().and_then(Path::parent);
         let is_attempted = !(is_stopped || outbox.is_table() && stopped_folders.contains(&folder));
         let (state, error) = match is_attempted.then(|| work(outbox)) {
             None => (FileState::NotAttempted, None),

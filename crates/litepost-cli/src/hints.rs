@@ -10,6 +10,7 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use clap::{ArgMatches, Command};
+use litepost::location::is_postgres;
 use litepost_relay::config::{AppOutbox, Config, LoadPurpose, is_pattern};
 use litepost_relay::stores::OutboxLocation;
 use litepost_store::StoreError;
@@ -133,7 +134,7 @@ pub(crate) fn complete(hint: &str) -> String {
 
 /// Adds `--database OUTBOX` to the commands in `hint` that act on one file, if `outbox` is one of several SQLite files.
 pub(crate) fn for_outbox(hint: &str, outbox: &str) -> String {
-    if !has_several_outboxes() || OutboxLocation::of(Path::new(outbox)).file().is_none() {
+    if !has_several_outboxes() || is_postgres(Path::new(outbox)) {
         return hint.to_owned();
     }
 
@@ -152,8 +153,8 @@ pub(crate) fn for_outbox(hint: &str, outbox: &str) -> String {
 
 /// Returns `hint` with every command restricted to the file `database`. This suits a replica's source, which needs no configuration.
 pub(crate) fn for_database(hint: &str, database: &str) -> String {
-    // The name of an outbox in PostgreSQL lacks its password, and parsing it would replace the registered URL.
-    let build_parser = PARSER_FACTORY.get().filter(|_| OutboxLocation::of(Path::new(database)).file().is_some());
+    // The name of an outbox in PostgreSQL lacks its password.
+    let build_parser = PARSER_FACTORY.get().filter(|_| !is_postgres(Path::new(database)));
     build_parser.map_or_else(|| hint.to_owned(), |build_parser| with_flag(hint, "--database", database, *build_parser))
 }
 
@@ -166,7 +167,7 @@ pub(crate) fn for_error(error: &StoreError) -> String {
 /// parser accepts with them.
 fn with_flag(hint: &str, flag: &str, value: &str, build_parser: ParserFactory) -> String {
     // With a mistyped path, `migrate` would create a database that nothing uses.
-    let is_missing_file = flag == "--database" && !OutboxLocation::of(Path::new(value)).exists();
+    let is_missing_file = flag == "--database" && !is_postgres(Path::new(value)) && !Path::new(value).exists();
     extend_commands(hint, |words| {
         let subcommand = words.get(1)?;
         // The parser would refuse this placeholder.

@@ -27,16 +27,16 @@ pub(crate) struct OlderEventTotals {
 /// in PostgreSQL are read only if `may_connect`. Callers report an outbox that cannot be read.
 pub(crate) fn count_older_events(config: &Config, may_connect: bool) -> Vec<OlderEventTotals> {
     let mut totals_by_sink = BTreeMap::<String, OlderEventTotals>::new();
-    let is_readable = |file: &OutboxFile| file.location().file().map_or(may_connect, Path::exists);
+    let is_readable = |file: &OutboxFile| file.location.file().map_or(may_connect, Path::exists);
     // The destinations of a copy that becomes independent get no older event.
     let is_detaching = |file: &OutboxFile| {
         config.apps.iter().any(|app| app.name == file.app && app.on_copy == OnCopy::New)
-            && file.location().store().read(|snapshot| Ok(snapshot.is_copy())).unwrap_or(false)
+            && file.location.store().read(|snapshot| Ok(snapshot.is_copy())).unwrap_or(false)
     };
 
     // Each source is one outbox with its destinations, as a relay would run it.
     for source in config.relay_for(&|file| is_readable(file) && !is_detaching(file)).sources {
-        let store = source.location().store();
+        let store = source.outbox.location.store();
         let filters = source.filters();
         let Ok(state) = store.stored_state() else { continue };
 
@@ -54,9 +54,7 @@ pub(crate) fn count_older_events(config: &Config, may_connect: bool) -> Vec<Olde
         for sink in
             source.destinations.iter().filter(|sink| possible_successors.iter().any(|name| **name == *sink.name))
         {
-            if sink.start == StartPosition::Now
-                || sink.factory.extra_settings().succession == Some(SuccessionPolicy::Unspecified)
-            {
+            if sink.start == StartPosition::Now || sink.settings.succession == Some(SuccessionPolicy::Unspecified) {
                 totals_by_sink
                     .entry(sink.name.to_string())
                     .or_insert_with_key(|name| OlderEventTotals::empty(name))

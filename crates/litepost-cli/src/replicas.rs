@@ -26,7 +26,7 @@ pub(crate) fn is_copy(file: &Path) -> bool {
 
 /// The replicas whose triggers write to the log while no relay reads it for them.
 pub(crate) fn find_unconsumed(database: &OutboxLocation) -> Vec<ReplicaProgress> {
-    let mut replicas = replica::progress(database.name()).unwrap_or_default();
+    let mut replicas = database.file().and_then(|path| replica::progress(path).ok()).unwrap_or_default();
     replicas.retain(|replica| !is_cut_over(database, replica));
 
     if !replicas.is_empty()
@@ -41,7 +41,7 @@ pub(crate) fn find_unconsumed(database: &OutboxLocation) -> Vec<ReplicaProgress>
 
 /// Whether a cutover has made the replica's tables read-only, so that its triggers log nothing.
 pub(crate) fn is_cut_over(database: &OutboxLocation, replica: &ReplicaProgress) -> bool {
-    litepost_replicate::is_fenced(database.name(), &replica.destination).unwrap_or(false)
+    database.file().is_some_and(|path| litepost_replicate::is_fenced(path, &replica.destination).unwrap_or(false))
 }
 
 /// Warns that removing a replica that was cut over leaves the target unprotected.

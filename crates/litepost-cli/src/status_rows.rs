@@ -274,7 +274,7 @@ impl StatusCollector {
     }
 
     fn add_replicas(&mut self, file: &ReadOnlyStore) -> Result<(), CommandError> {
-        if !file.location.name().is_file() {
+        if !file.location.file().is_some_and(std::path::Path::is_file) {
             return Ok(());
         }
         let Some(connection) = file.connection().map_err(|error| file.failure(error))? else { return Ok(()) };
@@ -361,7 +361,7 @@ fn configured(
     rows: &mut Vec<StatusRow>,
 ) -> Result<(), CommandError> {
     // A file of a db_dir is made by its first event.
-    if outbox.table.is_some() && !outbox.location().exists() {
+    if outbox.table.is_some() && !outbox.location.exists() {
         for (destination, _) in &outbox.routes {
             row(rows, &outbox.app, &destination.short, Some(true));
         }

@@ -59,7 +59,7 @@ pub(crate) struct AssignmentTracker {
 
 impl AssignmentTracker {
     pub(crate) fn new(destination: &DestinationConfig) -> Self {
-        let handler_starts = HandlerStarts::for_program(destination.factory.extra_settings().program);
+        let handler_starts = HandlerStarts::for_program(destination.factory.capabilities().program);
         Self {
             configured_assignment: configured_assignment_of(destination),
             usage: LaneUsage::default(),

@@ -59,7 +59,7 @@ impl TopicCoverage {
             takes_only_statements: destination.pipeline.statements_only,
             // Whether an event without headers would be excluded.
             filters_by_headers: !destination.pipeline.headers.matches(None),
-            is_keyed: destination.factory.extra_settings().is_keyed,
+            is_keyed: destination.settings.is_keyed,
         });
 
         // Only the filters are used, and they do not depend on this flag.

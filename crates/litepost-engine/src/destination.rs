@@ -6,9 +6,9 @@ use std::time::Duration;
 use litepost_core::{Lane, LaneAssignment, PipelineConfig};
 use litepost_store::lanes::StartPosition;
 
-use crate::extra::ExtraSettings;
 use crate::pace::PollingPolicy;
-use crate::sink::SinkFactory;
+use crate::settings::DestinationSettings;
+use crate::sink::{SinkCapabilities, SinkFactory};
 
 /// One destination of one file.
 #[derive(Clone)]
@@ -33,22 +33,20 @@ pub struct DestinationConfig {
     pub rate_limit: Option<u32>,
     /// A fingerprint of the settings that `factory` was built from; `None` if they are unknown. A reload compares it to find the
     /// destinations that need no restart.
-    pub settings: Option<u64>,
+    pub fingerprint: Option<u64>,
+    /// Its other settings.
+    pub settings: Arc<DestinationSettings>,
 }
 
 impl DestinationConfig {
     /// Delivers through `factory` instead of the configured type, and keeps all other settings. A reload then restarts the
     /// destination, because nothing shows whether the factory has changed.
     pub fn set_factory(&mut self, factory: Arc<dyn SinkFactory>) {
-        // For a sink that reads ahead, each delivery lists the events that are likely to follow it.
-        self.pipeline.names_upcoming = factory.reads_ahead();
+        self.factory = factory;
 
-        // `receiver` and `settings` are hashes of the configuration, which does not describe the new factory.
-        self.factory = ExtraSettings::attach(factory, |extra| {
-            *extra = self.factory.extra_settings();
-            extra.receiver = None;
-        });
-        self.settings = None;
+        // Both are hashes of the configuration, which does not describe the new factory.
+        self.fingerprint = None;
+        Arc::make_mut(&mut self.settings).receiver = None;
     }
 
     /// Whether the two deliver in the same way. `start` is not compared directly: it matters only for a new
@@ -56,18 +54,16 @@ impl DestinationConfig {
     #[doc(hidden)]
     #[must_use]
     pub fn is_same(&self, other: &Self) -> bool {
-        // `settings` is a hash of the settings that the factory was built from, if they are known.
-        let has_same_fingerprint = self.settings.is_some() && self.settings == other.settings;
-        let has_same_factory = Arc::ptr_eq(&self.factory, &other.factory) || has_same_fingerprint;
+        let has_same_fingerprint = self.fingerprint.is_some() && self.fingerprint == other.fingerprint;
+        let is_clone = Arc::ptr_eq(&self.factory, &other.factory) && Arc::ptr_eq(&self.settings, &other.settings);
         let limits_of =
             |config: &Self| (config.lanes, config.deadline, config.lease_ms, config.pace, config.rate_limit);
-        let receiver_hash_of = |config: &Self| config.factory.extra_settings().receiver;
 
-        has_same_factory
+        (has_same_fingerprint || is_clone)
             && self.name == other.name
             && self.pipeline == other.pipeline
             && limits_of(self) == limits_of(other)
-            && receiver_hash_of(self) == receiver_hash_of(other)
+            && self.settings.receiver == other.settings.receiver
     }
 }
 
@@ -84,11 +80,11 @@ pub(crate) fn configured_assignment_of(destination: &DestinationConfig) -> LaneA
 #[must_use]
 pub fn pipeline_of(destination: &DestinationConfig, lane: Lane, max_pending: Option<i64>) -> PipelineConfig {
     let configured_pipeline = &destination.pipeline;
-    let needs_watermark = destination.factory.needs_watermark();
+    let SinkCapabilities { needs_watermark, batches_at_once, .. } = destination.factory.capabilities();
 
     // With `rate_limit` or `max_pending`, send one batch at a time.
     let is_limited = destination.rate_limit.is_some() || max_pending.is_some();
-    let batches_per_delivery = if is_limited { 1 } else { destination.factory.batches_at_once() };
+    let batches_per_delivery = if is_limited { 1 } else { batches_at_once };
     // A delivery holds at most one second's worth of the rate limit; a larger one would wait unexpectedly long.
     let events_per_second =
         destination.rate_limit.map_or(usize::MAX, |rate| usize::try_from(rate.max(1)).unwrap_or(usize::MAX));

@@ -64,7 +64,7 @@ pub struct DispatcherSettings {
     /// The timeout of the drain that ends `run -- COMMAND`, if this is one. It skips the lanes that another relay serves.
     pub final_drain: Option<Duration>,
     /// The outbox's `on_copy`.
-    pub on_copy: crate::extra::OnCopy,
+    pub on_copy: crate::settings::OnCopy,
     /// The outbox's limit on pending events.
     pub max_pending: Option<i64>,
     /// Whether the outbox is the file of one table in a `db_dir`.
@@ -581,6 +581,7 @@ impl<'a> Dispatcher<'a> {
             lane,
             config,
             factory: Arc::clone(&destination.factory),
+            settings: Arc::clone(&destination.settings),
             deadline: destination.deadline,
             batch_events: destination.pipeline.batch_events,
             has_max_pending: self.settings.max_pending.is_some(),

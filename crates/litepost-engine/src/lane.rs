@@ -51,7 +51,8 @@ use crate::pulse::LaneHeartbeat;
 use crate::rate::RateLimit;
 use crate::reader::{EpochIdentity, ReaderHandle};
 use crate::report::{DrainOutcome, LaneReport};
-use crate::sink::{ExtraContext, LogPeek, SinkContext, SinkFactory};
+use crate::settings::DestinationSettings;
+use crate::sink::{LogPeek, SinkContext, SinkFactory};
 use crate::table_gate::TableGate;
 use crate::writer::WriterHandle;
 use crate::{clock, slot};
@@ -112,7 +113,7 @@ pub(crate) struct SharedLaneState {
 
 impl SharedLaneState {
     pub(crate) fn new(destination: &DestinationConfig) -> Self {
-        let starts = HandlerStarts::for_program(destination.factory.extra_settings().program);
+        let starts = HandlerStarts::for_program(destination.factory.capabilities().program);
         let rate = destination.rate_limit.map(|per_second| Arc::new(RateLimit::new(per_second)));
         Self { rate, repairs: broadcast::Sender::new(REPAIRS_KEPT), starts }
     }
@@ -127,6 +128,7 @@ pub(crate) struct LaneTask {
     pub(crate) lane: Lane,
     pub(crate) config: PipelineConfig,
     pub(crate) factory: Arc<dyn SinkFactory>,
+    pub(crate) settings: Arc<DestinationSettings>,
     pub(crate) deadline: Duration,
     /// Most events in one transaction of the destination.
     pub(crate) batch_events: usize,
@@ -144,7 +146,7 @@ pub(crate) struct LaneTask {
     pub(crate) until_idle: bool,
     /// See [`crate::DispatcherSettings::final_drain`].
     pub(crate) final_drain: Option<Duration>,
-    pub(crate) on_copy: crate::extra::OnCopy,
+    pub(crate) on_copy: crate::settings::OnCopy,
     pub(crate) meter: LaneMetrics,
     pub(crate) beat: LaneHeartbeat,
     pub(crate) turns: LaneTurns,
@@ -399,7 +401,7 @@ impl LaneTask {
         if self.has_max_pending {
             pipeline.keep_backlogs_in_window();
         }
-        if self.factory.extra_settings().is_keyed {
+        if self.settings.is_keyed {
             pipeline.order_only_keyed();
         }
         if standing.is_healthy {
@@ -462,20 +464,19 @@ impl LaneTask {
                     async move { reader.head().await }.boxed()
                 })),
                 saved: Some(Arc::new(slot::saved(lease, &self.writer, self.reader.of(identity)))),
-                context: ExtraContext {
-                    writer: Some(writer),
-                    lease: Some(lease.clone()),
-                    state_name: Some(Arc::clone(&standing.state_name)),
-                    tenant: self.factory.extra_settings().tenant,
-                    sharing: self.turns.resource_sharing(standing),
-                    table_gate: self.table_gate.clone(),
-                    restarts: standing.restarts,
-                    lineage: Arc::clone(&standing.lineage),
-                    passed: Arc::clone(&standing.passed_positions),
-                    unrecorded: standing.unrecorded.clone(),
-                    uncertain: Arc::default(),
-                },
             },
+            writer: Some(writer),
+            lease: Some(lease.clone()),
+            state_name: Arc::clone(&standing.state_name),
+            tenant: self.settings.tenant.clone(),
+            is_table: self.settings.is_table,
+            sharing: self.turns.resource_sharing(standing),
+            table_gate: self.table_gate.clone(),
+            restarts: standing.restarts,
+            lineage: Arc::clone(&standing.lineage),
+            passed_positions: Arc::clone(&standing.passed_positions),
+            unrecorded: standing.unrecorded.clone(),
+            uncertain_events: Arc::default(),
         }
     }
 }

@@ -7,7 +7,7 @@ use crate::sink::SinkContext;
 
 /// Queues `report` for the outbox's writer. The next attempt to connect repeats a report that could not be written.
 pub(crate) fn report_without_waiting(context: &SinkContext, report: LossReport) {
-    if let (Some(writer), Some(lease)) = (&context.log.context.writer, &context.log.context.lease) {
+    if let (Some(writer), Some(lease)) = (&context.writer, &context.lease) {
         drop(writer.report_loss(lease.clone(), context.generation, report));
     }
 }
@@ -27,7 +27,7 @@ pub async fn record_settled(context: &SinkContext) -> Result<(), Unavailable> {
 
 /// Records `report` in the outbox, and waits until it is written. Does nothing without a writer and a lease.
 pub(crate) async fn write_report(context: &SinkContext, report: LossReport) -> Result<(), Unavailable> {
-    let (Some(writer), Some(lease)) = (&context.log.context.writer, &context.log.context.lease) else { return Ok(()) };
+    let (Some(writer), Some(lease)) = (&context.writer, &context.lease) else { return Ok(()) };
 
     let reply = writer.report_loss(lease.clone(), context.generation, report).await;
     let write_result = reply.unwrap_or_else(|channel_error| Err(channel_error.to_string()));

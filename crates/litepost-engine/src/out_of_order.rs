@@ -28,7 +28,7 @@ impl UnrecordedOutcomes {
     /// The unrecorded state of the lane that `context` belongs to.
     #[must_use]
     pub fn of(context: &SinkContext) -> Self {
-        context.log.context.unrecorded.clone()
+        context.unrecorded.clone()
     }
 
     /// Adds a transaction, which is recorded with the lane's next settlement.
@@ -63,7 +63,7 @@ impl UnrecordedOutcomes {
 
 /// Writes the lane's unrecorded outcomes to the outbox, then reads its record of the transactions out of log order.
 pub(crate) async fn flush_and_read(context: &SinkContext) -> Result<OutOfOrderRecord, Unavailable> {
-    let (Some(writer), Some(lease)) = (&context.log.context.writer, context.log.context.lease.clone()) else {
+    let (Some(writer), Some(lease)) = (&context.writer, context.lease.clone()) else {
         return Ok(OutOfOrderRecord::default());
     };
 
@@ -93,7 +93,7 @@ pub(crate) async fn record_missing_transactions(
         return Ok(record.due_stamp());
     }
 
-    context.log.context.unrecorded.0.lock().transactions.extend(transactions);
+    context.unrecorded.0.lock().transactions.extend(transactions);
     flush_and_read(context).await.map(|updated_record| updated_record.due_stamp())
 }
 

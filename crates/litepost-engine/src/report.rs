@@ -1,5 +1,7 @@
 //! The result of a run, which the command line turns into messages and an exit status.
 
+use std::path::PathBuf;
+
 use litepost_core::Seq;
 use litepost_core::pipeline::DeliveryCounters;
 use serde::Serialize;
@@ -62,6 +64,15 @@ pub struct LaneReport {
     pub blocked_lines: usize,
     /// How often this relay took over an expired lease of the lane, or lost its own.
     pub takeovers: u32,
+    /// The number of events that the lane has left out.
+    #[serde(skip)]
+    pub left_out: usize,
+    /// The lane's file, if it belongs to a pattern or a `db_dir`.
+    #[serde(skip)]
+    pub file: Option<PathBuf>,
+    /// The statements that a drain has left, because they wait for an earlier table. The first lane counts for all.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub left_for_next_run: Option<i64>,
 }
 
 impl LaneReport {
@@ -74,6 +85,9 @@ impl LaneReport {
             dead: 0,
             blocked_lines: 0,
             takeovers: 0,
+            left_out: 0,
+            file: None,
+            left_for_next_run: None,
         }
     }
 

@@ -118,8 +118,6 @@ impl LaneTransform {
         };
 
         delivery.events = events_to_send;
-        // The events that a sink could prepare in advance are not transformed yet.
-        delivery.upcoming = Arc::default();
         withheld_events
     }
 

@@ -7,9 +7,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::extra::ExtraSettings;
+use futures_util::future::BoxFuture;
+use litepost_core::Unavailable;
+
 use crate::inspect::InspectionFinding;
-use crate::sink::SinkFactory;
+use crate::sink::{Sink, SinkCapabilities, SinkContext, SinkFactory};
 
 /// A setting that does not have the effect that its author expects.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -73,10 +75,29 @@ impl ConnectionWarning {
     }
 }
 
-/// `factory`, with `warnings` among its extra settings.
+/// `factory`, with `warnings` among its capabilities.
 pub fn attach(factory: Arc<dyn SinkFactory>, warnings: Vec<ConnectionWarning>) -> Arc<dyn SinkFactory> {
     if warnings.is_empty() {
         return factory;
     }
-    ExtraSettings::attach(factory, |settings| settings.warnings = warnings.into())
+    Arc::new(FactoryWithWarnings { factory, warnings: warnings.into() })
+}
+
+struct FactoryWithWarnings {
+    factory: Arc<dyn SinkFactory>,
+    warnings: Arc<[ConnectionWarning]>,
+}
+
+impl SinkFactory for FactoryWithWarnings {
+    fn connect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Box<dyn Sink>, Unavailable>> {
+        self.factory.connect(context)
+    }
+
+    fn wrapped_factory(&self) -> Option<Arc<dyn SinkFactory>> {
+        Some(Arc::clone(&self.factory))
+    }
+
+    fn capabilities(&self) -> SinkCapabilities {
+        SinkCapabilities { warnings: Arc::clone(&self.warnings), ..self.factory.capabilities() }
+    }
 }

@@ -61,6 +61,12 @@ pub struct WriterHandle {
     renewals: mpsc::Sender<WriterCall>,
 }
 
+impl std::fmt::Debug for WriterHandle {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("WriterHandle").finish_non_exhaustive()
+    }
+}
+
 impl WriterHandle {
     /// Runs `call` on the writer's thread, with its connection as the type that it was started with.
     pub async fn call_as<C: LaneConnection, T: Send + 'static>(
@@ -208,7 +214,7 @@ impl WriterHandle {
     }
 
     /// Reports the `outbox_seq` from which a destination numbers a table. Does not wait.
-    pub(crate) fn record_base(&self, table: &str, base: i64) {
+    pub fn record_base(&self, table: &str, base: i64) {
         let table = table.to_owned();
         self.queue_call(move |worker| worker.connection.record_base(table, base));
     }

@@ -18,7 +18,7 @@ use crate::sink::LedgerSelector;
 
 /// What does not fit together between `outbox` and the ledgers of its destinations.
 pub async fn compare(outbox: &OutboxFile) -> Result<Vec<VerifyProblem>, StoreError> {
-    let (store, mut problems) = (outbox.location().store(), Vec::new());
+    let (store, mut problems) = (outbox.location.store(), Vec::new());
     for (destination, _) in &outbox.routes {
         let before = store.read(|snapshot| DestinationRecords::read(snapshot, destination))?;
         let found = match before.ask(destination, true).await {
@@ -75,7 +75,7 @@ pub enum RemoteLoss {
 
 /// Asks a destination of `outbox` what it has lost.
 pub async fn lost(outbox: &OutboxFile, destination: &Destination) -> Result<RemoteLoss, StoreError> {
-    let store = outbox.location().store();
+    let store = outbox.location.store();
     let known = store.read(|snapshot| DestinationRecords::read(snapshot, destination))?;
     let ledger = match known.ask(destination, false).await {
         Ok(Some(ledger)) => ledger,
@@ -94,7 +94,7 @@ pub fn pruned_loss_remedy(
     loss: &DestinationLoss,
 ) -> Result<Option<String>, StoreError> {
     let is_table = outbox.table.is_some();
-    let store = outbox.location().store();
+    let store = outbox.location.store();
     store.read(|snapshot| recovery::pruned_loss_remedy(snapshot.stored(), destination, loss, is_table))
 }
 

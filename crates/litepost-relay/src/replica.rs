@@ -57,14 +57,13 @@ pub(crate) fn is_replica(destination: &DestinationConfig) -> bool {
 pub(crate) fn create_outbox(source: &OutboxConfig) -> Result<(), StoreError> {
     static OLD_SQLITE_WARNING: Once = Once::new();
 
-    let mut connection = connection::open(&source.path, AccessMode::ReadWrite)?;
+    let mut connection = connection::open(source.path(), AccessMode::ReadWrite)?;
     if schema::version(&connection)? != SchemaState::Absent {
         return Ok(());
     }
 
     // The new tables are STRICT, which programs with an old SQLite cannot open.
-    OLD_SQLITE_WARNING
-        .call_once(|| tracing::warn!(database = %source.path.display(), "{}", litepost_replicate::OLD_SQLITE));
+    OLD_SQLITE_WARNING.call_once(|| tracing::warn!(database = %source.location, "{}", litepost_replicate::OLD_SQLITE));
     let has_created_tables = schema::migrate(&mut connection)?.from.is_none();
 
     // Record that the tables exist for a replica, so that `--remove` may drop them. The relay does this for a file that

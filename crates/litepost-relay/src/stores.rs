@@ -1,7 +1,6 @@
 //! Where an outbox is, and the store for it.
 //!
-//! Released structs name an outbox by a `PathBuf`: the path of a SQLite file, or a PostgreSQL URL without its password and
-//! options. [`OutboxLocation::of`] converts such a name. Invariant: the rest of a URL is kept only in a type that cannot be printed.
+//! Invariant: a URL's password and options are kept only in a type that cannot be printed.
 
 #[cfg(feature = "postgres")]
 mod server;
@@ -23,7 +22,7 @@ use litepost_store::Store;
 pub use self::server::{PostgresOutbox, set_byte_limit};
 
 /// Where an outbox is. It is not a path, so only [`Self::file`] can lead to a file operation.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum OutboxLocation {
     /// A SQLite database.
     File(PathBuf),
@@ -33,26 +32,6 @@ pub enum OutboxLocation {
 }
 
 impl OutboxLocation {
-    /// The outbox that a released struct names.
-    #[must_use]
-    pub fn of(name: &Path) -> Self {
-        #[cfg(feature = "postgres")]
-        if litepost::location::is_postgres(name) {
-            return Self::Postgres(PostgresOutbox::named(&name.to_string_lossy()));
-        }
-        Self::File(name.to_owned())
-    }
-
-    /// The name for released structs. It contains no secret.
-    #[must_use]
-    pub fn name(&self) -> &Path {
-        match self {
-            Self::File(path) => path,
-            #[cfg(feature = "postgres")]
-            Self::Postgres(outbox) => Path::new(outbox.name()),
-        }
-    }
-
     /// The path of an outbox in SQLite.
     #[must_use]
     pub fn file(&self) -> Option<&Path> {
@@ -70,36 +49,43 @@ impl OutboxLocation {
     }
 
     /// Why a relay of this process cannot deliver from the outbox, if the stored state cannot show that.
-    #[doc(hidden)]
     #[must_use]
     pub fn trouble(&self) -> Option<String> {
         match self {
             Self::File(_) => None,
             #[cfg(feature = "postgres")]
-            Self::Postgres(outbox) => outbox.state().last_error.clone(),
+            Self::Postgres(outbox) => outbox.state().lock().last_error.clone(),
         }
     }
 
     /// Whether a relay of this process has disconnected because of `sleep`. Periodic checks must not connect either.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_asleep(&self) -> bool {
         match self {
             Self::File(_) => false,
             #[cfg(feature = "postgres")]
-            Self::Postgres(outbox) => outbox.state().is_asleep,
+            Self::Postgres(outbox) => outbox.state().lock().is_asleep,
         }
     }
 
-    /// The URL with which this process connects to an outbox in PostgreSQL.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn url(&self) -> Option<PostgresUrl> {
-        match self {
-            Self::File(_) => None,
-            #[cfg(feature = "postgres")]
-            Self::Postgres(outbox) => outbox.state().url.clone(),
+    /// Makes this location, and its clones, use the connection settings and share the state of `other`, if that is the same outbox.
+    #[cfg_attr(not(feature = "postgres"), allow(unused_variables, clippy::unused_self, reason = "a file has neither"))]
+    pub fn share_with(&self, other: &Self) {
+        #[cfg(feature = "postgres")]
+        if let (Self::Postgres(this), Self::Postgres(other)) = (self, other)
+            && this == other
+        {
+            this.share_with(other);
         }
+    }
+
+    /// Takes the place of `running`, the same outbox in an earlier configuration. From now on both connect with this one's URL.
+    pub(crate) fn succeed(&self, running: &Self) {
+        #[cfg(feature = "postgres")]
+        if let (Self::Postgres(this), Self::Postgres(running)) = (self, running) {
+            running.set_url(this.url());
+        }
+        self.share_with(running);
     }
 
     /// Connects to nothing yet.
@@ -115,13 +101,18 @@ impl OutboxLocation {
 
 impl fmt::Display for OutboxLocation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.name().display().fmt(f)
+        self.as_ref().display().fmt(f)
     }
 }
 
+/// The name in messages: a path, or a URL without its password and options.
 impl AsRef<OsStr> for OutboxLocation {
     fn as_ref(&self) -> &OsStr {
-        self.name().as_os_str()
+        match self {
+            Self::File(path) => path.as_os_str(),
+            #[cfg(feature = "postgres")]
+            Self::Postgres(outbox) => outbox.name().as_ref(),
+        }
     }
 }
 
@@ -182,12 +173,14 @@ impl PostgresUrl {
         &self.name
     }
 
-    /// Makes new connections to the outbox of this name use this URL.
-    #[must_use = "the outbox is opened through its location"]
-    pub fn register(&self) -> OutboxLocation {
+    /// The outbox at this URL.
+    #[must_use]
+    #[cfg_attr(not(feature = "postgres"), allow(clippy::unused_self, reason = "no URL is accepted"))]
+    pub fn location(&self) -> OutboxLocation {
         #[cfg(feature = "postgres")]
-        PostgresOutbox::named(&self.name).set_url(self);
-        OutboxLocation::of(Path::new(&self.name))
+        return OutboxLocation::Postgres(PostgresOutbox::new(self.clone()));
+        #[cfg(not(feature = "postgres"))]
+        unreachable!("this build parses no PostgreSQL URL")
     }
 }
 
@@ -195,13 +188,34 @@ impl PostgresUrl {
 mod tests {
     use super::*;
 
+    fn location(password: &str) -> OutboxLocation {
+        let url = format!("postgresql://app:{password}@127.0.0.1:1/shop");
+        PostgresUrl::parse(&url, Path::new("")).unwrap().unwrap().location()
+    }
+
+    fn login(location: &OutboxLocation) -> u64 {
+        let OutboxLocation::Postgres(outbox) = location else { panic!("{location} is a file") };
+        outbox.url().pool_key.login
+    }
+
     #[test]
     fn a_url_is_no_file_and_shows_no_password() {
-        let url = PostgresUrl::parse("postgresql://app:hunter2@127.0.0.1:1/shop", Path::new("")).unwrap().unwrap();
-        let location = url.register();
+        let location = location("hunter2");
         assert_eq!((location.file(), location.exists()), (None, true));
-        assert_eq!(OutboxLocation::of(location.name()), location);
         assert!(!format!("{location} {location:?}").contains("hunter2"));
-        assert_eq!(OutboxLocation::of(Path::new("postgres.db")).file(), Some(Path::new("postgres.db")));
+    }
+
+    #[test]
+    fn a_new_password_reaches_every_earlier_clone_but_only_through_a_reload() {
+        let [first, second, third] = ["one", "two", "three"].map(location);
+        let kept_clones = [first.clone(), second.clone()];
+        let newest_login = login(&third);
+        assert_ne!(login(&first), newest_login);
+
+        second.succeed(&first);
+        third.succeed(&second);
+
+        assert_eq!(kept_clones.each_ref().map(login), [newest_login; 2]);
+        assert_eq!(login(&third), newest_login);
     }
 }

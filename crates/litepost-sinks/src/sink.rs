@@ -5,7 +5,10 @@ use std::sync::Arc;
 pub use litepost_connect::settings::{SinkConfigError, SinkSettings};
 #[doc(hidden)]
 pub use litepost_engine::sink::DeliveryPreview;
-pub use litepost_engine::sink::{Batch, LedgerRow, LedgerSelector, LogPeek, Sink, SinkContext, SinkFactory};
+pub use litepost_engine::sink::{
+    Batch, LedgerAccess, LedgerRow, LedgerSelector, LogPeek, Sink, SinkCapabilities, SinkContext, SinkFactory,
+    ledger_rows,
+};
 
 /// What a sink type tells about itself: one entry in the registry, from which configuration, `litepost sinks`, docs
 /// and the conformance tests follow.

@@ -129,7 +129,7 @@ impl BacklogSampler {
             let outbox = &outboxes[index];
 
             // There are no stamps for PostgreSQL, or for a file that is missing or was just written.
-            let stamps = outbox.location().file().and_then(|path| FileStamps::settled(path, wall()));
+            let stamps = outbox.location.file().and_then(|path| FileStamps::settled(path, wall()));
             let may_have_changed = stamps.is_none() || stamps != self.backlogs[index].stamps;
             // A sleeping database must not be woken. Read errors are left to the overview page.
             if !outbox.is_asleep()

@@ -180,7 +180,7 @@ fn files(admin: &AdminState, chosen: usize) -> Markup {
         @if sources.len() > 1 {
             label { "File " select name="file" {
                 @for (index, source) in sources.iter().enumerate() {
-                    option value=(index) selected[index == chosen] { (source.path.display()) }
+                    option value=(index) selected[index == chosen] { (source.location) }
                 }
             } }
         }

@@ -16,13 +16,13 @@ use crate::state::AdminState;
 
 /// The recurring events of one outbox, in the order of the configuration. An outbox without any is not opened.
 pub(crate) async fn read_statuses(config: &ConfigView, file_index: usize) -> Result<Vec<RecurringStatus>, ApiError> {
-    let details = config.details(file_index);
-    if details.recurring.is_empty() {
+    let events = config.recurring(file_index);
+    if events.is_empty() {
         return Ok(Vec::new());
     }
     crate::state::read(config, file_index, move |snapshot| {
         // An event's outlook is its status, including when it occurs next.
-        details.recurring.iter().map(|event| event.outlook(Some(snapshot), wall())).collect()
+        events.iter().map(|event| event.outlook(Some(snapshot), wall())).collect()
     })
     .await
 }
@@ -44,11 +44,9 @@ pub(crate) fn extra_occurrence(
     name: &str,
 ) -> Result<(usize, RecurringOccurrence), ApiError> {
     let find_in_outbox = |index: usize| {
-        let details = config.details(index);
-        let event = details
-            .recurring
-            .iter()
-            .find(|event| event.full_name() == name || (index == file_index && event.name() == name))?;
+        let events = config.recurring(index);
+        let event =
+            events.iter().find(|event| event.full_name() == name || (index == file_index && event.name() == name))?;
         Some((index, event.extra_occurrence(wall())))
     };
 

@@ -3,12 +3,14 @@
 //! Invariant: a look runs on a thread that may block, on a read-only connection of its own, and holds no snapshot
 //! longer than its answer takes.
 
-use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::collections::{BTreeMap, HashMap};
+use std::path::Path;
 use std::sync::Arc;
 
 use axum::http::StatusCode;
 use litepost::connection::{self, AccessMode};
+use litepost_relay::recurring::RecurringEvent;
+use litepost_relay::relay::{DestinationConfig, SourceConfig};
 use litepost_relay::replica::ReplicaProgress;
 use litepost_relay::stores;
 use litepost_store::aside::AsideSummary;
@@ -22,7 +24,7 @@ use litepost_store::{Snapshot, Store, StoreError};
 use serde::Serialize;
 
 use crate::auth::AccessToken;
-use crate::config_view::{ConfigView, OutboxDetails};
+use crate::config_view::ConfigView;
 use crate::error::ApiError;
 use crate::metrics::MetricsRecorder;
 use crate::readings::OutboxReading;
@@ -30,29 +32,77 @@ use crate::readings::OutboxReading;
 /// One outbox file.
 #[derive(Clone, Debug)]
 pub struct ServedOutbox {
-    /// The database.
-    pub path: PathBuf,
+    /// Where it is.
+    pub location: stores::OutboxLocation,
     /// The destinations that this relay delivers to.
     pub destinations: Vec<Arc<str>>,
     /// What each of them takes.
     pub routing: Arc<[DestinationFilter]>,
     /// The `freshness` of the destinations that set their own, in milliseconds.
     pub freshness_ms: Arc<[(Arc<str>, i64)]>,
+    /// `max_attempts` of the destinations that have a limit.
+    pub attempt_limits: Arc<AttemptLimits>,
+    /// The destinations whose running calls are listed.
+    pub calling: Arc<[Arc<str>]>,
+    /// Its recurring events.
+    pub recurring: Arc<[RecurringEvent]>,
+    /// Whether a pattern has matched the file.
+    pub is_tenant: bool,
+    /// Whether it is a table's file in a `db_dir`.
+    pub is_table: bool,
 }
 
+pub(crate) type AttemptLimits = HashMap<Arc<str>, u32>;
+
 impl ServedOutbox {
-    /// Converts the released field `path`, which may name an outbox in PostgreSQL.
-    pub(crate) fn location(&self) -> stores::OutboxLocation {
-        stores::OutboxLocation::of(&self.path)
+    /// An outbox without destinations.
+    #[must_use]
+    pub fn at(location: stores::OutboxLocation) -> Self {
+        Self {
+            location,
+            destinations: Vec::new(),
+            routing: Arc::default(),
+            freshness_ms: Arc::default(),
+            attempt_limits: Arc::default(),
+            calling: Arc::default(),
+            recurring: Arc::default(),
+            is_tenant: false,
+            is_table: false,
+        }
+    }
+
+    /// The outbox that a relay serves as `source`. No destination has a `freshness` of its own.
+    #[must_use]
+    pub fn of(source: &SourceConfig) -> Self {
+        let destinations = || source.destinations.iter();
+        let name_of = |destination: &DestinationConfig| Arc::clone(&destination.name);
+        let attempt_limits = destinations()
+            .filter_map(|destination| Some((name_of(destination), destination.pipeline.retry.max_attempts?)));
+        let calling = destinations().filter(|destination| {
+            let capabilities = destination.factory.capabilities();
+            capabilities.per_event.is_some() || capabilities.calls_with_batches
+        });
+
+        Self {
+            location: source.outbox.location.clone(),
+            destinations: destinations().map(name_of).collect(),
+            routing: source.filters().iter().map(|destination| destination.routing.clone()).collect(),
+            freshness_ms: Arc::default(),
+            attempt_limits: Arc::new(attempt_limits.collect()),
+            calling: calling.map(name_of).collect(),
+            recurring: source.live.recurring.as_slice().into(),
+            is_tenant: source.outbox.tenant.is_some(),
+            is_table: destinations().any(|destination| destination.settings.is_table),
+        }
     }
 
     pub(crate) fn store(&self) -> Box<dyn Store> {
-        self.location().store()
+        self.location.store()
     }
 
     /// Whether periodic checks must leave the database alone. It had no pending event when it fell asleep.
     pub(crate) fn is_asleep(&self) -> bool {
-        self.location().is_asleep()
+        self.location.is_asleep()
     }
 }
 
@@ -88,6 +138,7 @@ pub(crate) struct ReplicaStatus {
 
 /// The status of one file, or why there is none.
 #[derive(Clone, Debug, Default, Serialize)]
+#[allow(clippy::struct_excessive_bools, reason = "they are independent facts")]
 pub(crate) struct OutboxStatus {
     pub(crate) database: String,
     #[serde(flatten)]
@@ -118,7 +169,12 @@ pub(crate) struct OutboxStatus {
     #[serde(skip)]
     pub(crate) replicated_by: Vec<String>,
     #[serde(skip)]
-    pub(crate) details: Arc<OutboxDetails>,
+    pub(crate) is_tenant: bool,
+    #[serde(skip)]
+    pub(crate) is_table: bool,
+    /// See [`ServedOutbox::calling`].
+    #[serde(skip)]
+    pub(crate) calling: Arc<[Arc<str>]>,
     /// Whether a command needs `--database` to act on this file alone.
     #[serde(skip)]
     pub(crate) is_one_of_several: bool,
@@ -173,11 +229,7 @@ impl OutboxStatus {
     pub(crate) fn label(&self, destination: &str) -> String {
         let is_source =
             self.replicas.iter().any(|found| found.progress.destination == destination && found.source.is_some());
-        if is_source || self.details.is_tenant {
-            format!("{destination} ({})", self.database)
-        } else {
-            destination.to_owned()
-        }
+        if is_source || self.is_tenant { format!("{destination} ({})", self.database) } else { destination.to_owned() }
     }
 
     /// The problems of a destination that need attention. `freshness_ms` applies unless it has a limit of its own.
@@ -203,7 +255,7 @@ impl OutboxStatus {
     fn restrict_hint(&self, text: &str) -> String {
         if !self.is_one_of_several {
             text.to_owned()
-        } else if self.details.is_table {
+        } else if self.is_table {
             hints::for_table(text, &self.database)
         } else {
             hints::for_file(text, &self.database)
@@ -283,12 +335,13 @@ fn read_status(
 ) -> OutboxStatus {
     let replicas = source.routing.iter().filter(|routing| routing.topics.is_internal());
     let mut looked = OutboxStatus {
-        database: source.path.display().to_string(),
+        database: source.location.to_string(),
         freshness_ms: Arc::clone(&source.freshness_ms),
         replicated_by: replicas.map(|routing| routing.destination.clone()).collect(),
-        details: shown.details(index),
-        is_one_of_several: source.location().file().is_some()
-            && (shown.sources().len() > 1 || shown.details(index).is_tenant),
+        is_tenant: source.is_tenant,
+        is_table: source.is_table,
+        calling: Arc::clone(&source.calling),
+        is_one_of_several: source.location.file().is_some() && (shown.sources().len() > 1 || source.is_tenant),
         ..OutboxStatus::default()
     };
     // A file that is not delivered from any more is nobody's trouble.
@@ -296,17 +349,19 @@ fn read_status(
         let read =
             shown.readings().with_reading(index, source, with_dead, |reading| looked.add(source, reading, holders));
         looked.error = match read {
-            Ok(()) => source.location().trouble(),
+            Ok(()) => source.location.trouble(),
             // A file that its first event will make is no trouble.
             Err(StoreError::Missing { .. }) => None,
             // The relay creates the tables in the file's first turn, unless it cannot write there.
-            Err(StoreError::NotMigrated) if !looked.replicated_by.is_empty() => {
-                connection::open(&source.path, AccessMode::ReadWrite).err().map(|error| error.to_string())
-            }
+            Err(StoreError::NotMigrated) if !looked.replicated_by.is_empty() => source
+                .location
+                .file()
+                .and_then(|path| connection::open(path, AccessMode::ReadWrite).err())
+                .map(|error| error.to_string()),
             Err(error) => Some(error.to_string()),
         };
     }
-    (looked.database_bytes, looked.wal_bytes, looked.free_bytes) = match source.location().file() {
+    (looked.database_bytes, looked.wal_bytes, looked.free_bytes) = match source.location.file() {
         Some(path) => file_sizes(path),
         None => (looked.status.as_ref().map_or(0, |status| status.growth.file_bytes.unsigned_abs()), 0, None),
     };

@@ -106,10 +106,7 @@ impl ConnectionOptions {
     /// Gives a specific error where SQLite would report "unable to open database file".
     fn check_path(self, path: &Path, writable: bool) -> Result<(), StoreError> {
         if crate::location::is_postgres(path) {
-            return Err(StoreError::Refused {
-                message: "this needs a SQLite database, and does not work with an outbox in PostgreSQL".into(),
-                way_out: "see \"SQLite only\" in docs/write-events/outbox-in-postgresql.md for alternatives",
-            });
+            return Err(crate::location::needs_sqlite());
         }
         match std::fs::metadata(path) {
             Ok(found) if found.is_file() => Ok(()),

@@ -11,11 +11,21 @@ pub use pattern::{PathPattern, is_pattern, real};
 const ACCEPTED_FORMS_HINT: &str = "use a file path, sqlite:///relative.db or sqlite:////absolute.db";
 const IN_MEMORY_ERROR: &str = "an in-memory database (:memory:) cannot be shared between processes; use a file";
 
-/// Whether `name` stands for an outbox in PostgreSQL. Such a name comes from a relay's configuration, and is not a path.
+/// Whether `name` is a PostgreSQL URL instead of a path.
 #[doc(hidden)]
 #[must_use]
 pub fn is_postgres(name: &Path) -> bool {
     name.as_os_str().as_encoded_bytes().starts_with(b"postgres://")
+}
+
+/// The error of an operation that was given an outbox in PostgreSQL, and works only on a file.
+#[doc(hidden)]
+#[must_use]
+pub fn needs_sqlite() -> crate::StoreError {
+    crate::StoreError::Refused {
+        message: "this needs a SQLite database, and does not work with an outbox in PostgreSQL".into(),
+        way_out: "see \"SQLite only\" in docs/write-events/outbox-in-postgresql.md for alternatives",
+    }
 }
 
 /// The directory that holds `path`: `.` for a bare file name.

@@ -113,8 +113,8 @@ pub(crate) fn run(command: &CheckCommand) -> Result<(), CommandError> {
     let ok = problems.iter().all(|problem| problem.severity == Severity::Warning && (!strict || problem.is_advice()))
         && !plan.iter().flatten().any(unsound);
     // After the verdict: a rolling upgrade has to run on format 1, also with --strict, and a new sink may want history.
-    for file in config.files().iter().filter(|file| outdated::is_format_1(&file.location())) {
-        let message = format!("{}: {}", file.path.display(), outdated::RISK);
+    for file in config.files().iter().filter(|file| outdated::is_format_1(&file.location)) {
+        let message = format!("{}: {}", file.location, outdated::RISK);
         problems.push(ConfigProblem::warning(format!("app.{}", file.app), message).hint(outdated::FIX));
     }
     problems.extend(older::count_older_events(&config, command.connect).iter().map(older::OlderEventTotals::warning));
@@ -224,7 +224,7 @@ fn destinations(config: &Config) -> Vec<DestinationRow> {
             },
             ordering: match destination.policy.ordering {
                 litepost_core::Ordering::Strict => "strict",
-                litepost_core::Ordering::Key if destination.factory.extra_settings().is_keyed => "keyed",
+                litepost_core::Ordering::Key if destination.settings.is_keyed => "keyed",
                 litepost_core::Ordering::Key => "key",
                 litepost_core::Ordering::None => "none",
             },
@@ -241,15 +241,15 @@ fn outboxes(config: &Config, connects: bool) -> (Vec<OutboxRow>, Vec<ConfigProbl
         .into_iter()
         .map(|file| {
             let key = format!("app.{}", file.app);
-            let outbox = file.location();
+            let outbox = file.location.clone();
             if outbox.file().is_none() && !connects {
-                let (database, state) = (file.path.display().to_string(), "not checked without --connect".into());
+                let (database, state) = (file.location.to_string(), "not checked without --connect".into());
                 return OutboxRow { app: file.app, database, state, journal_mode: None };
             }
             let (state, journal_mode) =
                 inspect_outbox(&file, obstacles::on_copy_setting(config, &file), &key, &mut problems);
             too_many_dead(&file, &mut problems);
-            OutboxRow { app: file.app, database: file.path.display().to_string(), state, journal_mode }
+            OutboxRow { app: file.app, database: file.location.to_string(), state, journal_mode }
         })
         .collect();
     for app in config.apps.iter().filter(|app| app.is_pattern() && app.candidates().is_empty()) {
@@ -264,7 +264,7 @@ fn too_many_dead(file: &OutboxFile, problems: &mut Vec<ConfigProblem>) {
     if file.routes.iter().all(|(_, policy)| policy.max_dead.is_none()) {
         return;
     }
-    let Ok(status) = store::status(&file.location()) else { return };
+    let Ok(status) = store::status(&file.location) else { return };
     for (destination, policy) in &file.routes {
         let found = status.destinations.iter().find(|found| *found.destination == *destination.name);
         if let (Some(most), Some(dead)) = (policy.max_dead, found.map(|found| found.dead))
@@ -273,11 +273,8 @@ fn too_many_dead(file: &OutboxFile, problems: &mut Vec<ConfigProblem>) {
             let name = &destination.name;
             let family = if destination.kind.statements { "db" } else { "sink" };
             let key = format!("app.{}.{family}.{}", file.app, destination.short);
-            let message = format!(
-                "{name} has {} in {}, max_dead is {most}",
-                output::count(dead, "dead letter"),
-                file.path.display()
-            );
+            let message =
+                format!("{name} has {} in {}, max_dead is {most}", output::count(dead, "dead letter"), file.location);
             problems.push(ConfigProblem::warning(key, message).hint(format!(
                 "run `litepost dead list --destination {name}`, then replay or discard them; delivery \
                          continues"
@@ -301,7 +298,7 @@ fn unreadable(path: &Path, key: &str, error: &litepost::StoreError) -> ConfigPro
 
 /// Flask reads `sqlite:///shop.db` as `instance/shop.db`, so with the same URL a relay watches another file.
 fn instance_folder_warning(file: &OutboxFile) -> Option<ConfigProblem> {
-    let location = file.location();
+    let location = file.location.clone();
     let path = location.file()?;
     let flask_path = path.with_file_name("instance").join(path.file_name()?);
     let is_another_file = flask_path.canonicalize().ok()? != path.canonicalize().unwrap_or_default();
@@ -320,7 +317,7 @@ fn inspect_outbox(
     key: &str,
     problems: &mut Vec<ConfigProblem>,
 ) -> (String, Option<String>) {
-    let (outbox, own_file) = (&file.location(), file.table.is_some());
+    let (outbox, own_file) = (&file.location, file.table.is_some());
     let Some(path) = outbox.file() else { return (server_state(outbox).into(), None) };
     let name = path.display();
     if !path.exists() {

@@ -261,11 +261,11 @@ fn outbox_of(config: &Config, app: Option<&str>, topic: &str) -> Result<OutboxLo
         })?,
     };
     match &app.outbox {
-        AppOutbox::Database(path) if app.is_pattern() => Err(CommandError::user(
-            format!("cannot choose an outbox file from the pattern {}", path.display()),
+        AppOutbox::Database(pattern) if app.is_pattern() => Err(CommandError::user(
+            format!("cannot choose an outbox file from the pattern {pattern}"),
             "name one with --database FILE",
         )),
-        AppOutbox::Database(name) => Ok(OutboxLocation::of(name)),
+        AppOutbox::Database(location) => Ok(location.clone()),
         AppOutbox::Folder(folder) => {
             litepost_relay::config::table_name(topic).map_err(|why| {
                 CommandError::user(

@@ -138,12 +138,13 @@ fn forget(
         }
     })?;
 
-    let is_replica = litepost_relay::replica::progress(location.name())?.iter().any(|found| found.destination == *name);
-    if is_replica && litepost_replicate::is_fenced(location.name(), name)? {
+    let Some(path) = location.file() else { return Ok(()) };
+    let is_replica = litepost_relay::replica::progress(path)?.iter().any(|found| found.destination == *name);
+    if is_replica && litepost_replicate::is_fenced(path, name)? {
         crate::replicas::warn_of_lifted_fence(name);
     }
     if is_replica && !command.hands.dry_run {
-        litepost_replicate::remove(location.name(), name)?;
+        litepost_replicate::remove(path, name)?;
     }
     Ok(())
 }
@@ -201,7 +202,7 @@ fn check_successors(
     outbox: &OutboxFile,
     ledger_position: impl Fn(&str) -> Result<Option<Seq>, CommandError>,
 ) -> Result<(), CommandError> {
-    let (old, state) = (&command.destination, outbox.location().store().stored_state()?);
+    let (old, state) = (&command.destination, outbox.location.store().stored_state()?);
     for successor in super::locate::routing(outbox).iter().filter(|routing| routing.statements_only) {
         if successor.destination == *old || !is_taking_over(&*state, old, successor, Seq(i64::MAX))? {
             continue;
@@ -239,7 +240,7 @@ fn check_successors(
 /// What makes `successor` deliver: `usual`, unless it is stopped or paused, when a relay alone changes nothing.
 fn first_step(outbox: &OutboxFile, successor: &str, usual: &str) -> Result<String, CommandError> {
     let found =
-        outbox.location().store().read(|state| status::read(state, litepost_core::Millis(crate::clock::wall_ms())))?;
+        outbox.location.store().read(|state| status::read(state, litepost_core::Millis(crate::clock::wall_ms())))?;
     let own = found.destinations.iter().filter(|found| found.destination == successor);
     let obstacle =
         own.flat_map(|found| &found.problems).find(|problem| problem.condition() >= DestinationCondition::Paused);
@@ -254,7 +255,7 @@ fn first_step(outbox: &OutboxFile, successor: &str, usual: &str) -> Result<Strin
 fn has_yet_to_inherit(old: &str, successor: &DestinationFilter, outbox: &OutboxFile) -> Result<bool, CommandError> {
     let new = &*successor.destination;
     let is_writer = outbox.routes.iter().any(|(route, _)| *route.name == *new && route.kind.name == "python");
-    let is_pending = outbox.location().store().read(|state| {
+    let is_pending = outbox.location.store().read(|state| {
         let lanes = state.cursors()?;
         let lacks_ledger =
             lanes.iter().any(|lane| !lane.ledger && (lane.destination == old || lane.destination == new));

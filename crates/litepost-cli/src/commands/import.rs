@@ -244,7 +244,7 @@ fn register(path: &Path, outboxes: &[OutboxFile]) -> Result<(), litepost::StoreE
 fn takers<'a>(path: &Path, outboxes: &'a [OutboxFile]) -> impl Iterator<Item = &'a OutboxFile> {
     let real = |path: &Path| std::fs::canonicalize(path).unwrap_or_else(|_| path.to_path_buf());
     let this = real(path);
-    outboxes.iter().filter(move |outbox| real(&outbox.path) == this)
+    outboxes.iter().filter(move |outbox| outbox.location.file().is_some_and(|path| real(path) == this))
 }
 
 /// Which namespaces of a file are taken, and by whom.

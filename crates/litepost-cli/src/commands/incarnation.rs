@@ -102,7 +102,7 @@ pub(crate) fn adopt(AdoptCommand { place, how }: &AdoptCommand) -> Result<(), Co
     let in_directory = place.directory_or_file().map(|directory| directory.join("*.db"));
     let mut place = place.load(LoadPurpose::Look)?;
     if place.expand_pattern()?.is_some() {
-        let files: Vec<_> = place.files().iter().map(|location| location.name().to_owned()).collect();
+        let files: Vec<_> = place.files().iter().filter_map(|location| Some(location.file()?.to_owned())).collect();
         return pattern::adopt_copies(&files, how);
     }
     let patterns = place.patterns().map(|(_, pattern)| pattern).chain(in_directory.as_deref());

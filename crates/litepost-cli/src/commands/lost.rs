@@ -2,6 +2,8 @@
 //!
 //! Invariant: nothing is changed, in the outbox or at the destination.
 
+use std::sync::Arc;
+
 use litepost::{LedgerProblem, VerifyProblem};
 use litepost_core::{DeliveryStop, Seq};
 use litepost_relay::config::{Destination, OutboxFile};
@@ -161,7 +163,7 @@ pub(super) fn recheck_destination(
     destination: &Destination,
 ) -> Result<RecheckOutcome, CommandError> {
     let mut confirmed_positions =
-        store::read(&outbox.location(), |snapshot| LaneHistory::read(snapshot, &destination.name))?.confirmed();
+        store::read(&outbox.location, |snapshot| LaneHistory::read(snapshot, &destination.name))?.confirmed();
     let mut context = super::check::context(destination, std::slice::from_ref(outbox));
     // The sink's context gets a placeholder origin and epoch if the outbox could not be read just now.
     let is_placeholder_context = context.epoch == 0;
@@ -174,9 +176,9 @@ pub(super) fn recheck_destination(
         confirmed_positions.push((first_lane, context.generation, Seq::ZERO));
     }
 
-    let location = outbox.location();
+    let location = outbox.location.clone();
     let lineage = location.store().stored_state().and_then(|state| OutboxLineage::read(&*state, &destination.name));
-    context.set_lineage(lineage.map_err(|error| CommandError::from(error).about(&location))?);
+    context.lineage = Arc::new(lineage.map_err(|error| CommandError::from(error).about(&location))?);
 
     // `asking` blocks on the future.
     operation_args::asking(async {
@@ -188,7 +190,9 @@ pub(super) fn recheck_destination(
             match destination.factory.recheck(&context).await {
                 Ok(None) => {}
                 // The error is a loss if the destination records what it has received, or if it stops delivery.
-                Ok(Some(loss)) if destination.factory.remembers() || DeliveryStop::read(&loss.message).is_some() => {
+                Ok(Some(loss))
+                    if destination.factory.capabilities().remembers || DeliveryStop::read(&loss.message).is_some() =>
+                {
                     return RecheckOutcome::Lost(lane, loss.message);
                 }
                 Ok(Some(error)) | Err(error) => return RecheckOutcome::Failed(lane, error.message),

@@ -123,13 +123,13 @@ pub(crate) fn run(command: &MigrateCommand) -> Result<(), CommandError> {
         ));
     }
     for location in place.files() {
-        let policy = outboxes.iter().find(|outbox| outbox.location() == location).map(|outbox| outbox.policy);
+        let policy = outboxes.iter().find(|outbox| outbox.location == location).map(|outbox| outbox.policy);
         // A configuration without the key leaves the limit of the file as it is.
         let configured = policy.filter(|policy| policy.max_pending.is_some() || policy.unlimited);
         let limit = command.max_pending.or(configured.map(|policy| PendingLimit(policy.max_pending)));
         let bytes: Vec<_> =
-            byte_limits.iter().filter(|of| of.0 == location.name()).map(|(_, limit, bytes)| (*limit, *bytes)).collect();
-        match one(command, &location, limit, &bytes, declared.get(location.name()), is_database)
+            byte_limits.iter().filter(|of| of.0 == location).map(|(_, limit, bytes)| (*limit, *bytes)).collect();
+        match one(command, &location, limit, &bytes, location.file().and_then(|path| declared.get(path)), is_database)
             .map_err(|failure| failure.about(&location))
         {
             Ok(done) => all.push(done),

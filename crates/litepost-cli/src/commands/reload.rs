@@ -70,7 +70,7 @@ pub(crate) fn run(command: &ReloadCommand) -> Result<(), CommandError> {
     let config = places::config(command.config.as_deref(), LoadPurpose::Deliver)?;
     report::findings(&config.source, &config.warnings);
     let mut files: Vec<OutboxLocation> =
-        config.files().into_iter().map(|file| file.location()).filter(OutboxLocation::exists).collect();
+        config.files().into_iter().map(|file| file.location).filter(OutboxLocation::exists).collect();
     files.dedup();
     let pids = find_relays(command.pid, &files, command.timeout)?;
     let older = older::count_older_events(&config, true);

@@ -63,7 +63,7 @@ pub(crate) fn run(command: &RenameCommand) -> Result<(), CommandError> {
         for (file, old_name, destination) in renames_in(command, outbox) {
             let Some(is_changed) = rename_in_outbox(command, file, &old_name, destination)? else { continue };
             let new_name = &*destination.name;
-            let database = file.path.to_string_lossy();
+            let database = file.location.to_string();
             entries.push(json!({ "database": database, "from": old_name, "to": new_name, "changed": is_changed }));
             if !command.json {
                 let verb = if is_changed { audit.would("renamed", "would rename") } else { "already renamed" };
@@ -143,16 +143,16 @@ fn rename_in_outbox(
     destination: &Destination,
 ) -> Result<Option<bool>, NotDone> {
     let RenameCommand { hands: audit, taking: handover, .. } = command;
-    let about = |error: StoreError| CommandError::from(error).about(&file.location());
-    let mut operator = audit.open(&file.location(), *handover)?;
+    let about = |error: StoreError| CommandError::from(error).about(&file.location);
+    let mut operator = audit.open(&file.location, *handover)?;
     if !has_destination(&operator, old_name).map_err(about)? {
         return Ok(operator.has_renamed(old_name, &destination.name).map_err(about)?.then_some(false));
     }
 
     // Without a ledger under the new name, the old one is not moved, so it must not be needed any more.
-    let has_ledger = destination.factory.remembers();
+    let has_ledger = destination.factory.capabilities().remembers;
     if !has_ledger {
-        let state = file.location().store().stored_state().map_err(about)?;
+        let state = file.location.store().stored_state().map_err(about)?;
         litepost_store::routing::check_ledger_change(&*state, old_name, has_ledger).map_err(about)?;
     }
 
@@ -167,9 +167,7 @@ fn rename_in_outbox(
         Err(RenameError::Store(error)) => Err(about(error).into()),
         Err(error) => {
             let hint = "repair the destination and run this command again";
-            Err(NotDone::FailsEverywhere(
-                CommandError::user(harmless(&error.to_string()), hint).about(&file.location()),
-            ))
+            Err(NotDone::FailsEverywhere(CommandError::user(harmless(&error.to_string()), hint).about(&file.location)))
         }
     }
 }

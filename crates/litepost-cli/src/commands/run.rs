@@ -26,7 +26,7 @@ use litepost::connection::{self, AccessMode};
 use litepost::schema::SchemaState;
 use litepost::sqloutbox::{ChainBreakKind, DrainLock};
 use litepost_relay::config::{AppOutbox, Config, LoadPurpose};
-use litepost_relay::relay::{DrainOutcome, LaneDetails, LaneReport, Relay, RelayConfig, RunReport};
+use litepost_relay::relay::{DrainOutcome, LaneReport, OutboxConfig, Relay, RelayConfig, RunReport};
 use litepost_relay::stores::OutboxLocation;
 use litepost_store::lanes::HolderInfo;
 
@@ -131,7 +131,7 @@ fn deliver(command: &RunCommand, others: OnRunningRelay) -> Result<(), CommandEr
     }
     let config = places::config(command.config.as_deref(), LoadPurpose::Deliver)?;
     report::findings(&config.source, &config.warnings);
-    let relay = config.relay();
+    let relay = config.relay_with_defaults();
     if names_nobody(&config) {
         return Err(CommandError::user(
             "the configuration names no destination, so there is nothing to deliver",
@@ -159,33 +159,29 @@ fn deliver(command: &RunCommand, others: OnRunningRelay) -> Result<(), CommandEr
     let mut relay =
         Relay::new(relay).when_ready(if command.supervised { supervised::report_ready } else { systemd::ready });
     relay = relay.final_drain(command.timeout.filter(|_| command.supervised)).enqueues_recurring(drained.is_none());
-    relay.unrouted_retention().set(config.retain_unrouted());
-    relay.unrouted_retention().set_byte_limits(config.byte_limits());
-    relay.unrouted_retention().set_changes(config.changes());
     runtime.spawn(systemd::watchdog(relay.pulse()));
     runtime.spawn(verify_when_asked(files.clone()));
     if let Some((path, (requests, registrar))) = reloads {
         let any_file_system = command.any_file_system;
         let monitoring = listening.monitoring();
-        let unrouted = relay.unrouted_retention();
         let watch = watch::CodeWatcher::new(&config, command.watch)?;
-        let asked = again::ReloadContext { path, any_file_system, config, monitoring, unrouted, registrar, watch };
+        let asked = again::ReloadContext { path, any_file_system, config, monitoring, registrar, watch };
         runtime.spawn(again::reload_when_asked(requests, asked, relay.reloader(), files));
     }
     let stop = runtime.block_on(writers::start_unless_stopped(writers, stop_requested(command)))?;
     let _readiness = (!command.supervised).then(|| runtime.spawn(systemd::ready_in_time()));
-    let (done, details) = if command.until_idle {
-        runtime.block_on(relay.drain(stop))
+    let done = if command.until_idle {
+        runtime.block_on(relay.run_until_idle(stop))
     } else {
-        (runtime.block_on(relay.run(stop)), Vec::new())
+        runtime.block_on(relay.run(stop))
     };
     drop(listening);
     // Sinks may have left threads that wait for a hung destination.
     runtime.shutdown_timeout(Duration::from_millis(500));
     drop(telemetry);
     match drained.map(|sources| remaining::has_events(&sources, &done)) {
-        Some(true) => print_report(&done, &details, command).and(Err(CommandError::Finding)),
-        None if command.until_idle => print_report(&done, &details, command),
+        Some(true) => print_report(&done, command).and(Err(CommandError::Finding)),
+        None if command.until_idle => print_report(&done, command),
         _ => Ok(()),
     }
 }
@@ -218,9 +214,10 @@ fn names_nobody(config: &Config) -> bool {
 /// sqloutbox's lock on each `db_dir`: refused while another daemon has it, be it sqloutbox's or a relay that was started as
 /// `runservice`; and then shared, as every relay has it that moves rows of sqloutbox.
 fn alone(relay: &RelayConfig) -> Result<Vec<DrainLock>, CommandError> {
-    let of_tables = relay.sources.iter().filter(|source| source.may_be_missing);
+    let of_tables = relay.sources.iter().filter(|source| source.outbox.may_be_missing);
     let here = |folder| if folder == Path::new("") { Path::new(".") } else { folder };
-    let folders: BTreeSet<&Path> = of_tables.filter_map(|source| source.path.parent()).map(here).collect();
+    let folders: BTreeSet<&Path> =
+        of_tables.filter_map(|source| source.outbox.location.file()?.parent()).map(here).collect();
     // One that is not there is made with its first event, and nobody drains it yet.
     let held = |folder: &Path| DrainLock::exclusive(folder).and_then(DrainLock::into_shared);
     let found = folders.into_iter().filter(|folder| folder.is_dir());
@@ -233,27 +230,27 @@ fn check_files(
     config: &Config,
     relay: &RelayConfig,
     any_file_system: bool,
-    waits: impl Fn(&Path) -> bool,
+    waits: impl Fn(&OutboxLocation) -> bool,
 ) -> Result<(), CommandError> {
-    let single = |path: &Path| {
+    let single = |location: &OutboxLocation| {
         config
             .apps
             .iter()
-            .any(|app| !app.is_pattern() && matches!(&app.outbox, AppOutbox::Database(named) if named == path))
+            .any(|app| !app.is_pattern() && matches!(&app.outbox, AppOutbox::Database(named) if named == location))
     };
     let mut directories = BTreeSet::new();
     for source in &relay.sources {
-        let outbox = source.location();
-        if outbox.file().is_none() {
-            usable(&source.path, outbox.store().read(|_| Ok(())), waits(&source.path))?;
+        let OutboxConfig { location, may_be_missing, .. } = &source.outbox;
+        let Some(path) = location.file() else {
+            usable(location, location.store().read(|_| Ok(())), waits(location))?;
             continue;
+        };
+        let is_named = *may_be_missing || single(location);
+        if !any_file_system && (is_named || directories.insert(path.parent())) {
+            filesystem::refuse_broken(path)?;
         }
-        let is_named = source.may_be_missing || single(&source.path);
-        if !any_file_system && (is_named || directories.insert(source.path.parent())) {
-            filesystem::refuse_broken(&source.path)?;
-        }
-        if is_named && !(litepost_relay::replica::creates_outbox(source) && lacks_outbox(&source.path)) {
-            ready(&source.path, source.may_be_missing, waits(&source.path))?;
+        if is_named && !(litepost_relay::replica::creates_outbox(source) && lacks_outbox(path)) {
+            usable(location, ready(path, *may_be_missing), waits(location))?;
         }
     }
     Ok(())
@@ -274,18 +271,19 @@ pub(super) fn allow_warm_files(relay: &RelayConfig) {
 /// Warns once. Only the first files are opened, so that thousands of them do not delay the start.
 fn warn_of_format_1(relay: &RelayConfig) {
     const FILES_MAX: usize = 100;
-    if let Some(source) = relay.sources.iter().take(FILES_MAX).find(|source| outdated::is_format_1(&source.location()))
+    if let Some(source) =
+        relay.sources.iter().take(FILES_MAX).find(|source| outdated::is_format_1(&source.outbox.location))
     {
-        tracing::warn!(file = %source.path.display(), hint = %crate::hints::complete(outdated::FIX), "{}", outdated::RISK);
+        tracing::warn!(file = %source.outbox.location, hint = %crate::hints::complete(outdated::FIX), "{}", outdated::RISK);
     }
 }
 
 /// A file that cannot be delivered from is told at once, and not in a log that nobody reads.
-fn ready(path: &Path, may_be_missing: bool, waits: bool) -> Result<(), CommandError> {
+fn ready(path: &Path, may_be_missing: bool) -> Result<(), StoreError> {
     if may_be_missing && !path.exists() {
         return Ok(());
     }
-    let looked = connection::open(path, AccessMode::ReadOnly).and_then(|found| {
+    connection::open(path, AccessMode::ReadOnly).and_then(|found| {
         if litepost::sqloutbox::is_present(&found)? {
             let folder = litepost::location::directory(path);
             DrainLock::shared(folder)?;
@@ -295,18 +293,17 @@ fn ready(path: &Path, may_be_missing: bool, waits: bool) -> Result<(), CommandEr
             }
         }
         litepost::schema::require_known(&found)
-    });
-    usable(path, looked, waits)
+    })
 }
 
 /// Fails unless the relay can deliver from the outbox, or may wait for it.
-fn usable(path: &Path, looked: Result<(), StoreError>, waits: bool) -> Result<(), CommandError> {
+fn usable(location: &OutboxLocation, looked: Result<(), StoreError>, waits: bool) -> Result<(), CommandError> {
     match looked {
         Err(StoreError::Missing { .. } | StoreError::NotMigrated | StoreError::OutboxInOtherSchema { .. }) if waits => {
             Ok(())
         }
         // A lock or a full disk passes; the relay tries again by itself.
-        Err(error) if !error.is_transient() => Err(CommandError::from(error).about(path)),
+        Err(error) if !error.is_transient() => Err(CommandError::from(error).about(location)),
         _ => Ok(()),
     }
 }
@@ -316,8 +313,7 @@ async fn verify_when_asked(files: ServedFiles) {
     let Ok(mut asked) = platform::listen_for_requests(ControlRequest::Verify) else { return };
     while asked.recv().await.is_some() {
         let files = files.get();
-        let _ =
-            tokio::task::spawn_blocking(move || files.iter().for_each(|file| verify(&OutboxLocation::of(file)))).await;
+        let _ = tokio::task::spawn_blocking(move || files.iter().for_each(verify)).await;
     }
 }
 
@@ -343,30 +339,16 @@ fn verify(file: &OutboxLocation) {
     }
 }
 
-#[derive(serde::Serialize)]
-struct LaneJson<'a> {
-    #[serde(flatten)]
-    report: &'a LaneReport,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    left_for_next_run: Option<i64>,
-}
-
-fn print_report(done: &RunReport, details: &[LaneDetails], command: &RunCommand) -> Result<(), CommandError> {
+fn print_report(done: &RunReport, command: &RunCommand) -> Result<(), CommandError> {
     if command.json {
-        let lanes = done.lanes.iter().zip(details).map(|(report, details)| LaneJson {
-            report,
-            left_for_next_run: Some(details.left_for_next_run).filter(|count| *count > 0),
-        });
-        output::json(&std::collections::BTreeMap::from([("lanes", lanes.collect::<Vec<_>>())]))?;
+        output::json(done)?;
     } else {
         // Not on stdout, which may belong to a destination of type `stdout`.
         // The counts of a final drain would omit what was delivered before it.
-        let lanes = done.lanes.iter().zip(details);
-        for (lane, details) in lanes.filter(|(lane, _)| !command.supervised || lane.drained != DrainOutcome::Everything)
-        {
+        for lane in done.lanes.iter().filter(|lane| !command.supervised || lane.drained != DrainOutcome::Everything) {
             let is_split = done.lanes.iter().any(|other| other.destination == lane.destination && other.lane > 0);
-            let mut summary = line(lane, details, is_split);
-            if let Some(file) = details.file.as_ref().map(|file| file.to_string_lossy()) {
+            let mut summary = line(lane, is_split);
+            if let Some(file) = lane.file.as_ref().map(|file| file.to_string_lossy()) {
                 summary = format!("{}: {}", output::harmless(&file), crate::hints::for_outbox(&summary, &file));
             }
             report::say(&crate::hints::complete(&summary));
@@ -375,13 +357,13 @@ fn print_report(done: &RunReport, details: &[LaneDetails], command: &RunCommand)
     if done.drained_everything() { Ok(()) } else { Err(CommandError::Finding) }
 }
 
-fn line(lane: &LaneReport, details: &LaneDetails, is_split: bool) -> String {
-    let LaneDetails { left_out, left_for_next_run, .. } = *details;
+fn line(lane: &LaneReport, is_split: bool) -> String {
+    let LaneReport { left_out, left_for_next_run, .. } = *lane;
     let name = if is_split { format!("{} lane {}", lane.destination, lane.lane) } else { lane.destination.clone() };
     let left_out = if left_out > 0 { format!(", {left_out} left out") } else { String::new() };
     let waiting = match left_for_next_run {
-        0 => String::new(),
-        count => format!(", {count} left for the next run to wait for an earlier table"),
+        None => String::new(),
+        Some(count) => format!(", {count} left for the next run to wait for an earlier table"),
     };
     let delivered = format!("{name}: {} delivered, {} dead{left_out}{waiting}", lane.delivered, lane.dead);
     match &lane.drained {

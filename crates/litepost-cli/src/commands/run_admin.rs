@@ -11,9 +11,8 @@ use std::time::Duration;
 
 use clap::Args;
 use litepost_relay::config::{Config, parse_duration};
-use litepost_relay::relay::{DestinationConfig, RelayConfig, SourceConfig};
+use litepost_relay::relay::{RelayConfig, SourceConfig};
 use litepost_store::health::DEFAULT_FRESHNESS_MS;
-use litepost_store::lanes::DestinationFilter;
 use litepost_web::{AccessToken, AdminListener, ConfigView, Heartbeat, MetricsRecorder, ServedOutbox, WebError};
 use opentelemetry::metrics::Meter;
 use tokio::task::JoinHandle;
@@ -70,8 +69,6 @@ pub(crate) struct MonitoringHandle {
 impl MonitoringHandle {
     pub(crate) fn update(&self, relay: &RelayConfig, config: &Config) {
         self.shown.replace(sources(relay, config), &config.masked());
-        self.shown.set_attempt_limits(relay);
-        self.shown.set_details(relay);
         self.heartbeat.configure(&config.admin);
     }
 }
@@ -99,8 +96,6 @@ pub(crate) async fn start(
         ));
     }
     let shown = ConfigView::new(sources(relay, config), &config.masked());
-    shown.set_attempt_limits(relay);
-    shown.set_details(relay);
     let monitoring = MonitoringHandle {
         heartbeat: Heartbeat::spawn(shown.clone(), asked.freshness_ms(config)),
         shown: shown.clone(),
@@ -162,27 +157,13 @@ async fn listen(
 
 /// The outbox files of a configuration, as they are shown.
 pub(crate) fn sources(relay: &RelayConfig, config: &Config) -> Vec<ServedOutbox> {
-    let files: HashMap<_, _> = config.files().into_iter().map(|file| (file.path, file.routes)).collect();
+    let files: HashMap<_, _> = config.files().into_iter().map(|file| (file.location, file.routes)).collect();
     let source = |source: &SourceConfig| {
-        let routes = files.get(&source.path).into_iter().flatten();
+        let routes = files.get(&source.outbox.location).into_iter().flatten();
         let own = routes.filter_map(|(to, policy)| Some((Arc::from(&*to.name), policy.freshness_ms?)));
-        ServedOutbox {
-            path: source.path.clone(),
-            destinations: source.destinations.iter().map(|destination| destination.name.clone()).collect(),
-            routing: source.destinations.iter().map(routing).collect(),
-            freshness_ms: own.collect(),
-        }
+        ServedOutbox { freshness_ms: own.collect(), ..ServedOutbox::of(source) }
     };
     relay.sources.iter().map(source).collect()
-}
-
-fn routing(destination: &DestinationConfig) -> DestinationFilter {
-    DestinationFilter {
-        destination: destination.name.to_string(),
-        topics: destination.pipeline.topics.clone(),
-        headers: destination.pipeline.headers.clone(),
-        statements_only: destination.pipeline.statements_only,
-    }
 }
 
 fn token(file: Option<&Path>, config: &Config) -> Result<Option<AccessToken>, CommandError> {

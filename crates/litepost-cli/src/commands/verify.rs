@@ -183,7 +183,7 @@ fn is_broken(namespace: &NamespaceSurvey) -> bool {
 fn files(place: &OutboxSelection) -> Vec<OutboxLocation> {
     let outboxes = place.outboxes();
     let may_be_missing = |location: &OutboxLocation| {
-        outboxes.iter().any(|outbox| outbox.path == location.name() && outbox.table.is_some())
+        outboxes.iter().any(|outbox| outbox.location == *location && outbox.table.is_some())
     };
     place.files().into_iter().filter(|location| location.exists() || !may_be_missing(location)).collect()
 }
@@ -196,7 +196,7 @@ fn compare(
     pruned_remedies: &mut PrunedRemedies,
 ) -> Result<Vec<String>, CommandError> {
     let mut unchecked = Vec::new();
-    for outbox in place.outboxes().iter().filter(|outbox| outbox.path == location.name()) {
+    for outbox in place.outboxes().iter().filter(|outbox| outbox.location == *location) {
         let found = operation_args::asking(remote::compare(outbox))?;
         problems.extend(found.map_err(|error| CommandError::from(error).about(location))?);
         for (route, _) in &outbox.routes {
@@ -207,7 +207,7 @@ fn compare(
 
             let answer = lost::recheck_destination(outbox, route)?;
             if matches!(answer, RecheckOutcome::Unknown)
-                || (matches!(answer, RecheckOutcome::Intact) && !route.factory.remembers())
+                || (matches!(answer, RecheckOutcome::Intact) && !route.factory.capabilities().remembers)
             {
                 unchecked.push(route.name.to_string());
             }

@@ -86,7 +86,8 @@ impl OutboxSelection {
             }
             OutboxSource::Folder(folder) => (self.outboxes, self.unreadable) = list_folder(folder)?,
             OutboxSource::Config(config) => {
-                let select = |file: OutboxFile| SelectedOutbox { location: file.location(), configured: Some(file) };
+                let select =
+                    |file: OutboxFile| SelectedOutbox { location: file.location.clone(), configured: Some(file) };
                 self.outboxes = config.files().into_iter().map(select).collect();
             }
         }
@@ -113,12 +114,13 @@ impl OutboxSelection {
         let OutboxSource::Config(config) = &mut self.source else { return };
         for outbox in std::mem::take(&mut self.outboxes) {
             let pattern_app = config.apps.iter_mut().find(|app| app.is_pattern() && outbox.app() == Some(&app.name));
-            let Some((app, error)) = pattern_app.and_then(|app| Some((app, lasting_error(&outbox.location)?))) else {
+            let Some((app, path, error)) = pattern_app
+                .and_then(|app| Some((app, outbox.location.file()?.to_owned(), lasting_error(&outbox.location)?)))
+            else {
                 self.outboxes.push(outbox);
                 continue;
             };
 
-            let path = outbox.location.name().to_owned();
             warn_of_skipped_file(&path, &error);
             app.skip_file(path.clone());
             if !matches!(error, StoreError::NotMigrated | StoreError::Missing { .. }) {
@@ -212,7 +214,7 @@ impl OutboxSelection {
         let Some(config_path) = config_path else { return Ok(None) };
 
         let files = self.connected_files.load(config_path, self.database(), self.doppler_wait)?;
-        let file = outbox.configured.as_ref().and_then(|file| files.get(&(file.app.clone(), file.path.clone())));
+        let file = outbox.configured.as_ref().and_then(|file| files.get(&(file.app.clone(), file.location.clone())));
         let route = file.and_then(|file| file.routes.iter().find(|(destination, _)| *destination.name == *name));
         Ok(file.zip(route.map(|(destination, _)| destination)))
     }
@@ -220,7 +222,7 @@ impl OutboxSelection {
     /// The name and the pattern of each configured app that has one.
     pub(crate) fn patterns(&self) -> impl Iterator<Item = (&str, &Path)> {
         self.config().into_iter().flat_map(|config| &config.apps).filter_map(|app| match &app.outbox {
-            AppOutbox::Database(pattern) if app.is_pattern() => Some((app.name.as_str(), pattern.as_path())),
+            AppOutbox::Database(pattern) if app.is_pattern() => Some((app.name.as_str(), pattern.file()?)),
             _ => None,
         })
     }
@@ -299,11 +301,11 @@ impl OutboxSelection {
 
     /// The tenants' and tables' files that are configured for a destination, but are not among those that a relay has `opened` for it.
     pub(crate) fn unopened(&self, name: &str, opened: &[&SelectedOutbox]) -> Vec<&SelectedOutbox> {
-        let opened_names: BTreeSet<&Path> = opened.iter().map(|outbox| outbox.location.name()).collect();
+        let opened_names: BTreeSet<&OutboxLocation> = opened.iter().map(|outbox| &outbox.location).collect();
         without_repeats(self.outboxes.iter().filter(|outbox| {
             outbox.route(name).is_some()
                 && (outbox.is_table() || self.app_of(outbox).is_some_and(App::is_pattern))
-                && !opened_names.contains(outbox.location.name())
+                && !opened_names.contains(&outbox.location)
                 && outbox.location.exists()
         }))
     }
@@ -360,7 +362,7 @@ fn warn_of_skipped_file(path: &Path, error: &StoreError) {
 
 fn without_repeats<'a>(outboxes: impl Iterator<Item = &'a SelectedOutbox>) -> Vec<&'a SelectedOutbox> {
     let mut seen_names = BTreeSet::new();
-    outboxes.filter(|outbox| seen_names.insert(outbox.location.name())).collect()
+    outboxes.filter(|outbox| seen_names.insert(&outbox.location)).collect()
 }
 
 /// The databases of a folder that hold an outbox, litepost's or sqloutbox's, and those that cannot be read.
@@ -391,7 +393,7 @@ fn list_folder(folder: &Path) -> Result<(Vec<SelectedOutbox>, Vec<UnreadableFile
 /// Why an outbox cannot be read, unless that may soon pass.
 fn lasting_error(location: &OutboxLocation) -> Option<StoreError> {
     // SQLite deletes the -wal of an empty file, which its creator may be about to use.
-    if location.name().metadata().is_ok_and(|metadata| metadata.len() == 0) {
+    if location.file().is_some_and(|path| path.metadata().is_ok_and(|metadata| metadata.len() == 0)) {
         return Some(StoreError::NotMigrated);
     }
     location.store().read(|_| Ok(())).err().filter(|error| !error.is_transient())

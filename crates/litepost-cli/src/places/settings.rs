@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
-use litepost_relay::config::{App, Config, ConfigError, LoadPurpose, OnCopy, OutboxFile, Severity};
+use litepost_relay::config::{App, AppOutbox, Config, ConfigError, LoadPurpose, OnCopy, OutboxFile, Severity};
 use litepost_relay::stores::OutboxLocation;
 
 use crate::failure::CommandError;
@@ -68,7 +68,7 @@ pub(super) enum FlagSettings {
     },
     Loaded {
         config: Box<Config>,
-        files_by_real_name: HashMap<PathBuf, OutboxFile>,
+        files_by_real_name: HashMap<OutboxLocation, OutboxFile>,
     },
 }
 
@@ -85,7 +85,7 @@ impl FlagSettings {
 
         // Reversed, so that the first app of a shared file is kept.
         let files = config.apps.iter().rev().flat_map(App::files_by_name);
-        let files_by_real_name = files.map(|file| (real_name(&file.location()), file)).collect();
+        let files_by_real_name = files.map(|file| (real_name(&file.location), file)).collect();
         Self::Loaded { config: Box::new(config), files_by_real_name }
     }
 
@@ -108,7 +108,7 @@ impl FlagSettings {
     pub(super) fn warn_of_unknown_url(&self, url: &OutboxLocation, consequence: &str) {
         let Self::Loaded { config, files_by_real_name } = self else { return };
         let configured_urls =
-            files_by_real_name.values().map(OutboxFile::location).filter(|other| other.file().is_none());
+            files_by_real_name.values().map(|file| &file.location).filter(|other| other.file().is_none());
 
         let hint = match configured_urls.min() {
             Some(configured) => {
@@ -139,7 +139,7 @@ impl FlagSettings {
 #[derive(Default)]
 pub(super) struct ConnectedFiles(OnceCell<Option<FilesByApp>>);
 
-type FilesByApp = HashMap<(String, PathBuf), OutboxFile>;
+type FilesByApp = HashMap<(String, OutboxLocation), OutboxFile>;
 
 impl ConnectedFiles {
     /// Only the first call returns the configuration's own error.
@@ -155,7 +155,7 @@ impl ConnectedFiles {
                 .map_err(|failure| load_failure = Some(failure))
                 .ok()?;
             let files = config.apps.iter().flat_map(App::files_by_name);
-            Some(files.map(|file| ((file.app.clone(), file.path.clone()), file)).collect())
+            Some(files.map(|file| ((file.app.clone(), file.location.clone()), file)).collect())
         });
 
         let repeated_failure = || CommandError::user("the configuration cannot be loaded", "run `litepost check`");
@@ -174,10 +174,14 @@ fn load_config(
     database: Option<&OutboxLocation>,
     doppler_wait: DopplerWait,
 ) -> Result<Config, CommandError> {
-    let given_url = database.and_then(OutboxLocation::url);
-    let config = super::read_config(Some(path), purpose, doppler_wait);
-    let _ = given_url.map(|url| url.register());
-    config
+    let config = super::read_config(Some(path), purpose, doppler_wait)?;
+
+    for app in &config.apps {
+        if let (AppOutbox::Database(configured), Some(given)) = (&app.outbox, database) {
+            configured.share_with(given);
+        }
+    }
+    Ok(config)
 }
 
 fn first_error(failure: &CommandError) -> Option<String> {
@@ -193,20 +197,20 @@ fn find_for_other_role<'a>(
     location: &OutboxLocation,
 ) -> Option<&'a OutboxFile> {
     let read_id = |location: &OutboxLocation| Some(location.store().read(|snapshot| snapshot.identity()).ok()?.origin);
-    let address = without_role(location.name())?;
+    let address = without_role(location)?;
 
-    let mut candidates = files.filter(|file| without_role(&file.path) == Some(address)).peekable();
+    let mut candidates = files.filter(|file| without_role(&file.location) == Some(address)).peekable();
     candidates.peek()?;
     let id = read_id(location)?;
-    candidates.find(|file| read_id(&file.location()).is_some_and(|other_id| other_id == id))
+    candidates.find(|file| read_id(&file.location).is_some_and(|other_id| other_id == id))
 }
 
 /// The servers, the database and the search path in the name of an outbox in PostgreSQL.
-fn without_role(name: &Path) -> Option<&str> {
+fn without_role(location: &OutboxLocation) -> Option<&str> {
     // A role's name may contain `@`, as in some clouds.
-    name.to_str()?.strip_prefix("postgres://")?.rsplit('@').next()
+    location.as_ref().to_str()?.strip_prefix("postgres://")?.rsplit('@').next()
 }
 
-fn real_name(location: &OutboxLocation) -> PathBuf {
-    location.file().map_or_else(|| location.name().to_owned(), litepost::location::real)
+fn real_name(location: &OutboxLocation) -> OutboxLocation {
+    location.file().map_or_else(|| location.clone(), |path| OutboxLocation::File(litepost::location::real(path)))
 }

@@ -80,9 +80,7 @@ impl StopSignals {
 
 /// Makes SIGINT and SIGTERM call `clean_up` before they end the process. A signal that the process ignores stays ignored.
 pub(crate) fn clean_up_on_stop_signal(clean_up: fn()) {
-    let own_pid = std::process::id();
-    let stop_signals =
-        [Signal::INT, Signal::TERM].into_iter().filter(|signal| !mask_contains(own_pid, "SigIgn:", *signal));
+    let stop_signals = [Signal::INT, Signal::TERM].into_iter().filter(|signal| !ignores(*signal));
     // Without a handler, the signal ends the process as usual.
     let Ok(mut signals) = signal_hook::iterator::Signals::new(stop_signals.map(Signal::as_raw)) else { return };
 
@@ -90,7 +88,7 @@ pub(crate) fn clean_up_on_stop_signal(clean_up: fn()) {
         let Some(signal_number) = signals.forever().next() else { return };
         clean_up();
         // A signal's default action does not end the first process of a container.
-        if own_pid != 1 {
+        if std::process::id() != 1 {
             let _ = signal_hook::low_level::emulate_default_handler(signal_number);
         }
         std::process::exit(128 + signal_number);
@@ -152,17 +150,22 @@ fn is_run_command(pid: u32) -> bool {
     application.is_none_or(<[u8]>::is_empty)
 }
 
-/// SIGHUP in a process's signal masks.
-const HANGUP_BIT: u64 = 1 << (Signal::HUP.as_raw() - 1);
-
 /// Whether the process has installed a handler for SIGHUP. False without `/proc`.
 fn handles_hangup(pid: u32) -> bool {
-    Stat::from_file(format!("/proc/{pid}/stat")).is_ok_and(|stat| stat.sigcatch & HANGUP_BIT != 0)
+    Stat::from_file(format!("/proc/{pid}/stat")).is_ok_and(|stat| mask_contains(stat.sigcatch, Signal::HUP))
 }
 
 /// Whether this process ignores SIGHUP. False without `/proc`.
 pub(crate) fn ignores_hangup() -> bool {
-    Stat::from_file("/proc/self/stat").is_ok_and(|stat| stat.sigignore & HANGUP_BIT != 0)
+    ignores(Signal::HUP)
+}
+
+fn ignores(signal: Signal) -> bool {
+    Stat::from_file("/proc/self/stat").is_ok_and(|stat| mask_contains(stat.sigignore, signal))
+}
+
+fn mask_contains(mask: u64, signal: Signal) -> bool {
+    mask & (1 << (signal.as_raw() - 1)) != 0
 }
 
 pub(crate) fn request_reload(pid: u32) -> io::Result<()> {

@@ -191,7 +191,7 @@ mod receivers {
         let path = folder.path().join("litepost.toml");
         std::fs::write(folder.path().join(".env"), format!("HOOK_PATH={variable}\n")).unwrap();
         std::fs::write(&path, format!("[app.a]\ndatabase = 'a.db'\n[app.a.sink.s]\n{sink}\n")).unwrap();
-        Config::load(&path, LoadPurpose::Deliver).unwrap().apps[0].destinations[0].factory.extra_settings().receiver
+        Config::load(&path, LoadPurpose::Deliver).unwrap().apps[0].destinations[0].settings.receiver.clone()
     }
 
     #[test]

@@ -1,7 +1,5 @@
 //! Chooses the next action. [`Pipeline::poll`] is the only way in which the pipeline asks the driver for something.
 
-use std::sync::Arc;
-
 use super::admit::{NotSentReason, not_sent_reason};
 use super::breaker::BreakerPermit;
 use super::retry_turns::has_foreign_key_error;
@@ -242,10 +240,6 @@ impl Pipeline {
         mode: SendMode,
         now: ClockReading,
     ) -> Delivery {
-        let upcoming = match order {
-            DeliveryOrder::InOrder if self.config.names_upcoming => self.slots[slot].upcoming(&self.config),
-            _ => Arc::default(),
-        };
         self.next_id += 1;
         let id = DeliveryId(self.next_id);
         if mode != SendMode::Normal {
@@ -267,7 +261,7 @@ impl Pipeline {
             answers,
             load,
         });
-        Delivery { id, slot: connection, order, events, upcoming }
+        Delivery { id, slot: connection, order, events }
     }
 
     /// Handles the events at the head of a slot with a free connection that must not be sent: dead-letters those that

@@ -3,8 +3,6 @@
 //! Called by the pipeline. Invariants: a line always maps to the same slot; a slot carries one batch at a time, or single
 //! events of different lines, so events of one line never overtake each other; events in `queue` are ascending.
 
-use std::sync::Arc;
-
 use super::admit::not_sent_reason;
 use super::bisection::BatchBisection;
 use super::congestion::LinkLoad;
@@ -157,16 +155,6 @@ impl ConnectionSlot {
             events.extend(queue.pop_front());
         }
         events
-    }
-
-    /// The events of the next batch, if nothing changes until then.
-    pub(super) fn upcoming(&self, config: &PipelineConfig) -> Arc<[EventRef]> {
-        let mut bytes = 0;
-        let fits = |event: &&EventRef| {
-            bytes += event.weight();
-            bytes <= config.batch_bytes
-        };
-        self.queue.iter().take(config.batch_events.max(1)).take_while(fits).cloned().collect()
     }
 }
 

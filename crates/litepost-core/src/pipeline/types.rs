@@ -26,8 +26,6 @@ pub struct PipelineConfig {
     /// Whether the destination executes statements, and so takes no business events of its topics. It does take an
     /// event without a type, so that a statement whose type was forgotten is not silently skipped.
     pub statements_only: bool,
-    /// Whether a delivery lists the events that are likely to follow it ([`Delivery::upcoming`]).
-    pub names_upcoming: bool,
     /// How rejected events are tried again.
     pub retry: RetryPolicy,
     /// How an unavailable destination is probed.
@@ -70,7 +68,6 @@ impl Default for PipelineConfig {
             topics: TopicFilter::all(),
             headers: HeaderFilter::default(),
             statements_only: false,
-            names_upcoming: false,
             retry: RetryPolicy::default(),
             breaker: BreakerPolicy::default(),
             on_dead: OnDead::Continue,
@@ -273,9 +270,6 @@ pub struct Delivery {
     pub order: DeliveryOrder,
     /// The events, ascending by `seq` within each ordering group.
     pub events: Vec<EventRef>,
-    /// The events that will probably be sent next, so that a destination can prepare them meanwhile. Only a hint, and
-    /// empty unless [`PipelineConfig::names_upcoming`] is set.
-    pub upcoming: Arc<[EventRef]>,
 }
 
 /// Where a delivery's events come from.

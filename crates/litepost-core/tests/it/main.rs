@@ -7,7 +7,6 @@ mod answers;
 mod bisection;
 mod congestion;
 mod distant;
-mod hint;
 mod jobs;
 mod kept;
 mod model;

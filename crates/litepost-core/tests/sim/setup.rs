@@ -21,7 +21,6 @@ pub(crate) fn config(chance: &mut Chance, with_ledger: bool) -> PipelineConfig {
         priority: TopicFilter::parse(*chance.pick(&[&[][..], &["pay.*"][..]])).unwrap_or_default(),
         headers: HeaderFilter::default(),
         statements_only: false,
-        names_upcoming: true,
         topics: TopicFilter::parse(*chance.pick(&[&["*"][..], &["orders", "pay.*"][..]])).unwrap_or_default(),
         retry: RetryPolicy {
             first_ms: 10,

@@ -11,7 +11,6 @@ use litepost_store::operations::postponement::{NEXT_STEP, SUMMARY, interim_assig
 use tokio_util::sync::CancellationToken;
 
 use crate::destination::{DestinationConfig, configured_assignment_of};
-use crate::extra::ExtraSettings;
 use crate::memory::LaneMemory;
 use crate::outbox::{OpenOutbox, Outbox};
 use crate::running::running_calls;
@@ -98,7 +97,7 @@ pub(super) fn interim_settings(config: &DestinationConfig, stored_assignment: La
     // A sink that wants no order must not begin to order its keyless events. `ordering = "keyed"` leaves those
     // unordered, and is stored as `key`.
     if config.pipeline.ordering == Ordering::None && !config.pipeline.statements_only {
-        interim_config.factory = ExtraSettings::attach(interim_config.factory, |extra| extra.is_keyed = true);
+        Arc::make_mut(&mut interim_config.settings).is_keyed = true;
     }
     interim_config
 }

@@ -53,7 +53,7 @@ impl RegistrationRequest {
             let configured_assignment = &self.tracker.configured_assignment;
             let assignment = self.tracker.interim_assignment.as_ref().unwrap_or(configured_assignment);
             let result = store.register(name, assignment.clone(), *start).and_then(|()| {
-                let has_ledger = factory.remembers();
+                let has_ledger = factory.capabilities().remembers;
                 store.note_ledger(name, has_ledger)
             });
             match result {

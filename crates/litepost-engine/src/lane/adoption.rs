@@ -11,8 +11,8 @@ use litepost_store::lineage::OutboxLineage;
 use litepost_store::operations::{AuditAttribution, Operator};
 
 use super::{AGAIN_AFTER, LaneTask};
-use crate::extra::OnCopy;
 use crate::log_scope::in_current_span;
+use crate::settings::OnCopy;
 
 /// The lane stops after this many adoptions in a row. A ledger without signatures reveals the epochs in use only one at a time.
 const ADOPTIONS_MAX: u32 = 32;
@@ -45,7 +45,7 @@ impl LaneTask {
     /// its token is from a history that the outbox has lost.
     pub(super) fn should_adopt_when_fenced(&self, lease: &Lease, lineage: &OutboxLineage) -> bool {
         // A destination that admits only one process at a time fences all others, even if the outbox is current.
-        !self.factory.is_exclusive() && self.should_adopt(StopReason::OutboxBehind, lease, Some(lineage))
+        !self.factory.capabilities().is_exclusive && self.should_adopt(StopReason::OutboxBehind, lease, Some(lineage))
     }
 
     /// Releases the lane, and adopts the outbox (starts a new epoch) unless another lane does so first. `error` is the

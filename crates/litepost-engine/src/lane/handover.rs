@@ -72,7 +72,7 @@ impl<'a> LaneHandover<'a> {
 
     /// Grants a stored request unless it must wait for running calls. A replica's delivery is interrupted instead, and resumes later.
     pub(super) fn try_grant(&mut self, has_running_calls: bool) -> bool {
-        let may_stop_now = || !has_running_calls || self.task.factory.is_long_running();
+        let may_stop_now = || !has_running_calls || self.task.factory.capabilities().is_long_running;
         let is_stored = matches!(self.request, Some((RequestPhase::Stored, _)));
         self.is_granted = is_stored && may_stop_now();
         self.is_granted

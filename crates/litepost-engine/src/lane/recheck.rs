@@ -50,8 +50,9 @@ impl LedgerRecheck {
     /// the highest position that it has confirmed. Cancel safe.
     pub(super) async fn wait_for_loss(&mut self, confirmed_seq: Seq) -> String {
         // Before it has confirmed a position, only a file (`is_exclusive`) or a ledger (`remembers`) can be checked.
-        let has_no_state_to_check =
-            confirmed_seq == Seq::ZERO && !self.factory.is_exclusive() && !self.factory.remembers();
+        let has_no_state_to_check = confirmed_seq == Seq::ZERO
+            && !self.factory.capabilities().is_exclusive
+            && !self.factory.capabilities().remembers;
         if has_no_state_to_check {
             return std::future::pending().await;
         }
@@ -71,7 +72,7 @@ impl LedgerRecheck {
             let loss = check_completion.await;
 
             // Each check costs traffic, and keeps a serverless database awake.
-            if self.factory.extra_settings().is_sql_server {
+            if self.factory.capabilities().is_sql_server {
                 self.interval_ms =
                     (self.interval_ms * BACKOFF_FACTOR).min(failpoint::timer_ms(SERVER_INTERVAL_MS_MAX).into());
             }

@@ -15,9 +15,9 @@ use litepost_store::routing::{ConfiguredDestination, DestinationProfile, FilterC
 
 use super::{LaneTask, SessionEnd};
 use crate::destination::DestinationConfig;
-use crate::extra::SuccessionPolicy;
 use crate::lease::{AcquireOutcome, HeartbeatWatch};
 use crate::report::DrainOutcome;
+use crate::settings::SuccessionPolicy;
 use crate::writer::WriteError;
 use crate::{clock, slot};
 
@@ -31,20 +31,22 @@ const POLL_INTERVAL: Duration = Duration::from_millis(25);
 /// identifies where it delivers, and `continues` stands for `start = "continue"`.
 #[must_use]
 pub fn filters_of(destinations: &[DestinationConfig], is_table_file: bool) -> Arc<[ConfiguredDestination]> {
-    let describe_destination = |DestinationConfig { name, factory, pipeline, start, .. }: &DestinationConfig| {
+    let describe_destination = |DestinationConfig { name, settings, pipeline, start, .. }: &DestinationConfig| {
         let filter = DestinationFilter {
             destination: name.to_string(),
             topics: pipeline.topics.clone(),
             headers: pipeline.headers.clone(),
             statements_only: pipeline.statements_only,
         };
-        let extra_settings = factory.extra_settings();
         ConfiguredDestination {
             routing: filter,
             start: *start,
-            continues: extra_settings.succession == Some(SuccessionPolicy::Continue),
+            continues: settings.succession == Some(SuccessionPolicy::Continue),
             is_table_file,
-            profile: DestinationProfile { receiver: extra_settings.receiver, holds: pipeline.on_dead == OnDead::Hold },
+            profile: DestinationProfile {
+                receiver: settings.receiver.clone(),
+                holds: pipeline.on_dead == OnDead::Hold,
+            },
         }
     };
 

@@ -12,8 +12,7 @@ use litepost_store::routing::has_other_filter;
 use parking_lot::{Mutex, MutexGuard};
 
 use super::LaneTask;
-use crate::extra::ProgramKind;
-use crate::sink::{ExtraContext, LogPeek, SinkContext};
+use crate::sink::{ProgramKind, SinkContext};
 use crate::writer::WriteError;
 use crate::{clock, rng, slot};
 
@@ -105,7 +104,7 @@ impl LaneTask {
     pub(super) async fn may_request_handover(&self) -> Result<bool, WriteError> {
         // A drain exits when it is idle, and an exclusive destination admits only one process, so neither shares lanes.
         let is_drain = self.until_idle;
-        if is_drain || self.factory.is_exclusive() {
+        if is_drain || self.factory.capabilities().is_exclusive {
             return Ok(false);
         }
 
@@ -149,27 +148,13 @@ impl LaneTask {
         let factory = Arc::clone(&self.factory);
         let breaker_policy = self.config.breaker;
 
-        // A trial holds no lease and delivers nothing, so the identity and the positions are placeholders.
+        // A trial holds no lease and delivers nothing.
         let context = SinkContext {
-            destination: Arc::clone(&self.destination),
-            origin: "check".into(),
-            epoch: 0,
             lane: self.lane,
-            generation: 0,
-            former: Arc::new([]),
-            settled_by_all: 0,
-            slot: 0,
             ordering: self.config.ordering,
-            token: 0,
-            deadline: self.deadline,
             batch_events: self.batch_events,
-            topics: Vec::new(),
-            acked: 0,
-            confirmed: 0,
-            log: LogPeek {
-                context: ExtraContext { sharing: self.turns.trial_sharing(), ..ExtraContext::default() },
-                ..LogPeek::default()
-            },
+            sharing: self.turns.trial_sharing(),
+            ..SinkContext::for_check(Arc::clone(&self.destination), self.deadline)
         };
 
         async move {

@@ -40,7 +40,7 @@ impl LaneTurns {
             memory: memory.clone(),
             lane: (Arc::clone(&settings.name), lane),
             settings: settings.clone(),
-            is_tenant: settings.factory.extra_settings().tenant.is_some(),
+            is_tenant: settings.settings.tenant.is_some(),
             closes_when_idle,
         }
     }
@@ -128,7 +128,7 @@ impl LaneTurns {
     /// abandons them.
     pub(super) fn report_calls(&self, call_starts: impl Iterator<Item = Instant>) {
         if self.file_may_be_closed() {
-            let oldest_call_start = call_starts.min().filter(|_| !self.settings.factory.is_long_running());
+            let oldest_call_start = call_starts.min().filter(|_| !self.settings.factory.capabilities().is_long_running);
             self.memory.gate().set_oldest_call(&self.lane, oldest_call_start);
         }
     }
@@ -161,7 +161,7 @@ impl LaneTurns {
     /// Whether a webhook's requests have yet to show that an outage from before this lease has ended, in a file that
     /// takes turns. A handler's call may take too long for that.
     pub(super) fn is_probing(&self, pipeline: &Pipeline, head: Seq, reporter: &OutageReporter) -> bool {
-        let is_webhook = || self.settings.factory.per_event().is_some_and(|calls| !calls.limits_time);
+        let is_webhook = || self.settings.factory.capabilities().per_event.is_some_and(|calls| !calls.limits_time);
         let has_pending_events = || pipeline.read_position() < head || !pipeline.is_decided();
 
         reporter.has_inherited_outage() && self.memory.takes_turns() && is_webhook() && has_pending_events()

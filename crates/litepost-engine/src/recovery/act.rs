@@ -28,7 +28,7 @@ pub fn refuse(context: &SinkContext, conflict: &LedgerConflict) -> Unavailable {
     }
     // The next `litepost adopt` must begin a later epoch than the one that the ledger contradicts.
     if let Some(epoch) = conflict.disputed_epoch(context.epoch) {
-        context.log.record_dispute(epoch);
+        context.record_dispute(epoch);
     }
     conflict.error(context)
 }
@@ -37,7 +37,7 @@ pub fn refuse(context: &SinkContext, conflict: &LedgerConflict) -> Unavailable {
 /// adoption begins a later epoch. Returns the origin and epoch as text for the error message.
 #[must_use]
 pub fn dispute(context: &SinkContext, epoch: i64) -> String {
-    context.log.record_dispute(epoch);
+    context.record_dispute(epoch);
     describe_ledger(context, epoch)
 }
 
@@ -90,7 +90,7 @@ pub async fn admit(
 /// Stores how far the lane's ledger may forget events. Returns false if the outbox cannot be written; the lane then
 /// delivers without deleting anything.
 async fn save_horizon(context: &SinkContext, horizon: LaneHorizon) -> bool {
-    let Some(writer) = &context.log.context.writer else { return false };
+    let Some(writer) = &context.writer else { return false };
 
     let destination = Arc::clone(&context.destination);
     let lane = context.lane.index;
@@ -116,7 +116,7 @@ pub(crate) async fn check_before_connecting(
     factory: &dyn SinkFactory,
     context: &SinkContext,
 ) -> Result<(), Unavailable> {
-    let lineage = context.lineage();
+    let lineage = &*context.lineage;
     let selector = context.ledger_of();
     // The positions confirmed in an earlier epoch matter only until the destination confirms one in this epoch.
     let carried_over = lineage.carried_over.as_ref().filter(|_| context.confirmed == 0);
@@ -128,14 +128,14 @@ pub(crate) async fn check_before_connecting(
 
     let outbox = OutboxEvidence { carried_over, ..OutboxEvidence::of_lane(context) };
     let with_events = false;
-    let ledger = read_ledger(factory, &selector, &outbox, with_events).await?;
-    // The partial ledger of a custom destination is checked only across an epoch.
-    let Some(ledger) = ledger.filter(|ledger| !ledger.is_partial || carried_over.is_some()) else { return Ok(()) };
+    let Some(ledger) = read_ledger(factory, &selector, &outbox, with_events).await? else { return Ok(()) };
 
     // A ledger that was restored to before a rename is renamed again, unless another destination has used its name.
-    if let Some(FormerName { name, is_reused: false }) = &ledger.former_name {
+    if let Some(FormerName { name, is_reused: false }) = &ledger.former_name
+        && let Some(access) = factory.ledger()
+    {
         let former_selector = LedgerSelector { destination: name.clone(), ..selector };
-        factory.rename_ledger(&former_selector, &context.destination).await?;
+        access.rename(&former_selector, &context.destination).await?;
     }
 
     let log_evidence = None;
@@ -164,7 +164,7 @@ pub(crate) async fn check_for_loss(
     }
 
     // Without a ledger, a destination checks itself if it has confirmed a position or, like a file, has only one user.
-    if !has_confirmed_position && !factory.is_exclusive() {
+    if !has_confirmed_position && !factory.capabilities().is_exclusive {
         return Ok(None);
     }
     Ok(factory.recheck(context).await?.map(|loss| loss.message))

@@ -275,7 +275,7 @@ fn log_mismatch_error(context: &SinkContext, seq: i64, mismatch: &str) -> Unavai
 pub fn lost_in_failover(context: &SinkContext, seq: i64) -> Option<Unavailable> {
     // A fork records where the log ended (`head`) when another server took over. Find the latest one that cut off
     // `seq`, among those since the outbox was last restored or adopted (its epoch).
-    let mut forks = context.lineage().forks.iter().filter(|fork| fork.epoch == context.epoch);
+    let mut forks = context.lineage.forks.iter().filter(|fork| fork.epoch == context.epoch);
     let head = forks.rfind(|fork| fork.head < seq)?.head;
 
     let cause = format!(

@@ -23,9 +23,8 @@ pub async fn read_ledger(
 ) -> Result<Option<Ledger>, Unavailable> {
     // The positions that the destination confirmed in an earlier epoch may still have to be checked.
     let earlier_epoch = outbox.carried_over.map(|carryover| carryover.epoch);
-    let Some(mut ledger) = factory.whole_ledger(selector, with_events).await? else {
-        return read_custom_ledger(factory, selector, earlier_epoch).await;
-    };
+    let Some(access) = factory.ledger() else { return Ok(None) };
+    let mut ledger = access.read(selector, with_events).await?;
 
     // The destination's former names can supply the rows of a ledger that was restored to before a rename, and proof
     // (`is_known`) that an earlier epoch delivered to this database.
@@ -38,7 +37,7 @@ pub async fn read_ledger(
         }
 
         let former_selector = LedgerSelector { destination: former_name.name.clone(), ..selector.clone() };
-        let former_ledger = factory.whole_ledger(&former_selector, with_events).await?.unwrap_or_default();
+        let former_ledger = access.read(&former_selector, with_events).await?;
         ledger.is_known |= has_earlier_rows(&former_ledger);
 
         if needs_rows && !former_ledger.rows.is_empty() {
@@ -51,22 +50,6 @@ pub async fn read_ledger(
         }
     }
     Ok(Some(ledger))
-}
-
-/// Reads the rows of `earlier_epoch` and of the current epoch from a destination that implements only
-/// [`SinkFactory::ledger`]; `None` if it keeps no ledger.
-async fn read_custom_ledger(
-    factory: &dyn SinkFactory,
-    selector: &LedgerSelector,
-    earlier_epoch: Option<i64>,
-) -> Result<Option<Ledger>, Unavailable> {
-    let mut rows = Vec::new();
-    for epoch in earlier_epoch.into_iter().chain([selector.epoch]) {
-        let epoch_selector = LedgerSelector { epoch, ..selector.clone() };
-        let Some(epoch_rows) = factory.ledger(&epoch_selector).await? else { return Ok(None) };
-        rows.extend(epoch_rows.into_iter().map(|row| LaneLedgerRow::from_custom(epoch, row)));
-    }
-    Ok(Some(Ledger { is_partial: true, ..Ledger::new(rows) }))
 }
 
 /// Reads the events that a command compares with the ledger: all that it names in the present epoch, and each row's
@@ -124,7 +107,7 @@ pub(super) async fn peek_log(
 /// Reads the lane's horizon: how far its ledger row may forget events. `None` if the context has no access to the
 /// outbox, or no horizon is stored for the current epoch and lane assignment.
 pub(super) async fn read_horizon(context: &SinkContext) -> Result<Option<LaneHorizon>, Unavailable> {
-    let Some(writer) = &context.log.context.writer else { return Ok(None) };
+    let Some(writer) = &context.writer else { return Ok(None) };
 
     let destination = Arc::clone(&context.destination);
     let lane = context.lane.index;

@@ -61,16 +61,6 @@ impl LaneLedgerRow {
         Self { epoch, generation, lane, mark, ..Self::default() }
     }
 
-    /// Converts a row that a custom destination has reported. Such a row has no gaps, stamps or update time.
-    pub(super) fn from_custom(epoch: i64, row: LedgerRow) -> Self {
-        let mark = LedgerMark { seq: row.seq, token: row.token, last_hash: row.hash, updated_at: 0 };
-        let mut retried_events: Vec<_> =
-            row.events.into_iter().map(|(seq, hash)| RetriedEvent { seq, hash, stamp: 0 }).collect();
-        retried_events.sort_unstable_by_key(|event| event.seq);
-
-        Self { retried_events, ..Self::new(epoch, row.generation, row.lane, mark) }
-    }
-
     /// The stamp that identifies the row's newest transaction out of log order.
     pub(super) fn stamp(&self) -> LedgerStamp {
         // Version 0.1.1 writes no stamps, so its rows may have had such transactions without one.

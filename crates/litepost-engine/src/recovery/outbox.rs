@@ -84,13 +84,13 @@ impl<'a> OutboxEvidence<'a> {
             generation: context.generation,
             former_assignments: &context.former,
             ordering: context.ordering,
-            restarts: context.restarts(),
+            restarts: context.restarts,
             token: context.token,
             settled: context.acked,
             settled_by_all: context.settled_by_all,
             confirmed: context.confirmed,
         };
-        Self::new(context.epoch, context.lineage(), lane)
+        Self::new(context.epoch, &context.lineage, lane)
     }
 
     /// Builds the evidence for one lane. Its confirmed watermarks are the lane's own, and those of every earlier lane

@@ -23,20 +23,20 @@ pub(crate) async fn adapt_stop_to_pruning(
     error: &Unavailable,
 ) -> Option<Unavailable> {
     let stop = DeliveryStop::read(&error.message).filter(|stop| stop.reason == StopReason::DestinationBehind)?;
-    let writer = context.log.context.writer.as_ref()?;
+    let writer = context.writer.as_ref()?;
 
     let outbox = OutboxEvidence::of_lane(context);
     let with_events = false;
     let ledger = read_ledger(factory, &context.ledger_of(), &outbox, with_events).await.ok()??;
     let loss = estimate_loss(&outbox, &ledger, context.generation);
-    let ledger_stamps = (!ledger.is_partial).then(|| ledger.stamps());
+    let ledger_stamps = ledger.stamps();
 
     let destination = Arc::clone(&context.destination);
     let epoch = context.epoch;
-    let is_table = factory.extra_settings().is_table;
+    let is_table = context.is_table;
     let remedy = writer.call(move |store| {
         let record = OutOfOrderRecord::read(store.stored(), &destination)?;
-        let kept_stamps = ledger_stamps.map(|stamps| record.compare(epoch, &stamps)).unwrap_or_default();
+        let kept_stamps = record.compare(epoch, &ledger_stamps);
         pruned_loss_remedy(store.stored(), &destination, &loss.with_stamps(&kept_stamps), is_table)
     });
     let remedy = remedy.await.ok()??;

@@ -1,18 +1,12 @@
 //! A destination's view of the outbox: single events of the log, and the lane's saved progress.
 
 use std::fmt;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
-use litepost_core::{EventRef, Millis, Seq, SeqRanges};
-use litepost_store::lanes::Lease;
-use litepost_store::lineage::OutboxLineage;
+use litepost_core::{EventRef, Seq};
 
-use super::PossiblyAppliedEvents;
-use crate::out_of_order::UnrecordedOutcomes;
 use crate::saved::SettledEvents;
-use crate::table_gate::TableGate;
-use crate::writer::WriterHandle;
 
 /// Reads single events of the log. The default value has no log, and finds nothing to compare.
 #[derive(Clone, Default)]
@@ -20,39 +14,7 @@ pub struct LogPeek {
     pub(crate) read: Option<Arc<PeekFn>>,
     pub(crate) head: Option<Arc<HeadFn>>,
     pub(crate) saved: Option<Arc<SavedFn>>,
-    pub(crate) context: ExtraContext,
 }
-
-/// The rest of a [`super::SinkContext`]. Programs build that struct with literals, so it cannot get another field.
-#[derive(Clone, Default)]
-pub(crate) struct ExtraContext {
-    /// Receives what the destination reports to the outbox.
-    pub(crate) writer: Option<WriterHandle>,
-    pub(crate) lease: Option<Lease>,
-    pub(crate) state_name: Option<Arc<str>>,
-    pub(crate) tenant: Option<Arc<str>>,
-    pub(crate) sharing: Option<ResourceSharing>,
-    pub(crate) table_gate: Option<Arc<dyn TableGate>>,
-    pub(crate) restarts: i64,
-    pub(crate) lineage: Arc<OutboxLineage>,
-    pub(crate) passed: PassedPositions,
-    pub(crate) unrecorded: UnrecordedOutcomes,
-    pub(crate) uncertain: Arc<Mutex<Option<Arc<dyn PossiblyAppliedEvents>>>>,
-}
-
-/// How a destination keeps processes and clients that outlive its connections, and serve all of its files.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct ResourceSharing {
-    /// Whether `sleep` is set, so that they should soon be closed too.
-    pub sleeps: bool,
-    /// The wall time of the last command for the destination. Processes that are older must be replaced.
-    pub operated_at: Option<Millis>,
-    /// Whether the connection only tests that a process starts. It must then not leave the start to its first call.
-    pub is_trial: bool,
-}
-
-/// See [`super::SinkContext::passed`]. The lane replaces it before each delivery.
-pub(crate) type PassedPositions = Arc<Mutex<Arc<SeqRanges>>>;
 
 type HeadFn = dyn Fn() -> BoxFuture<'static, Result<Seq, String>> + Send + Sync;
 
@@ -73,22 +35,6 @@ impl LogPeek {
     pub async fn saved(&self) -> Option<SettledEvents> {
         let read_saved_progress = self.saved.as_ref()?;
         read_saved_progress().await
-    }
-
-    /// Reports to the outbox that the destination's records of `epoch` contradict it.
-    #[doc(hidden)]
-    pub fn record_dispute(&self, epoch: i64) {
-        if let Some(writer) = &self.context.writer {
-            writer.record_dispute(epoch);
-        }
-    }
-
-    /// Reports to the outbox the `outbox_seq` from which the destination numbers a table.
-    #[doc(hidden)]
-    pub fn record_base(&self, table: &str, base: i64) {
-        if let Some(writer) = &self.context.writer {
-            writer.record_base(table, base);
-        }
     }
 
     /// Whether the log is known to continue after `seq`. A missing event there was pruned, even if an older one is pending.

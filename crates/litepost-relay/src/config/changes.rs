@@ -12,6 +12,7 @@ use super::reader::{TomlNode, TomlValue};
 use super::resolve::AppOutbox;
 use super::spec::AppSpec;
 use super::values::{ValueKind, expected};
+use crate::stores::OutboxLocation;
 
 /// The entries of `changes`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -102,12 +103,12 @@ pub(super) fn check(app: &AppSpec, problems: &mut Vec<ConfigProblem>) {
 }
 
 impl Config {
-    /// The tables whose changes are captured, by database, for [`crate::relay::UnroutedRetention::set_changes`].
+    /// The tables whose changes are captured, by database.
     #[must_use]
     pub fn changes(&self) -> HashMap<PathBuf, CaptureDeclaration> {
         let mut declarations = HashMap::new();
         let sqlite_apps =
-            self.apps.iter().filter(|app| matches!(app.outbox, AppOutbox::Database(_)) && app.postgres.is_none());
+            self.apps.iter().filter(|app| matches!(app.outbox, AppOutbox::Database(OutboxLocation::File(_))));
         for app in sqlite_apps {
             let declared_tables = app.changes.changes.as_ref().map(|setting| &setting.value);
             let tables = declared_tables.map_or(&[][..], |DeclaredTables(tables)| tables);
@@ -121,11 +122,11 @@ impl Config {
                 continue;
             }
 
-            for file in app.files() {
-                let file_stem = file.path.file_stem().unwrap_or_default().to_string_lossy().into_owned();
-                let database = app.pattern.as_ref().map_or(file_stem, |pattern| pattern.name_of(&file.path));
+            for path in app.files().iter().filter_map(|file| file.location.file()) {
+                let file_stem = path.file_stem().unwrap_or_default().to_string_lossy().into_owned();
+                let database = app.pattern.as_ref().map_or(file_stem, |pattern| pattern.name_of(path));
                 let tables = tables.to_vec();
-                declarations.entry(file.path).or_insert(CaptureDeclaration {
+                declarations.entry(path.to_owned()).or_insert(CaptureDeclaration {
                     app: app.name.clone(),
                     database,
                     tables,

@@ -13,7 +13,7 @@ use litepost_engine::recovery::Ledger;
 use super::reader::{TomlEntry, TomlNode, TomlValue};
 use super::secrets::{REFERENCES, is_secret};
 use crate::inspect::InspectionFinding;
-use crate::sink::{Batch, LedgerRow, LedgerSelector, Sink, SinkContext, SinkFactory};
+use crate::sink::{Batch, LedgerAccess, LedgerSelector, Sink, SinkContext, SinkFactory};
 
 /// Stands for the key `path` of a webhook's `requests`.
 const URL_PATH_KEY: &str = "url_path";
@@ -145,25 +145,8 @@ impl SinkFactory for SecretMasker<Arc<dyn SinkFactory>> {
         })
     }
 
-    fn inherited<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Vec<Seq>, Unavailable>> {
-        Box::pin(async move { self.inner.inherited(context).await.map_err(|error| self.mask_error(error)) })
-    }
-
-    fn whole_ledger<'a>(
-        &'a self,
-        selector: &'a LedgerSelector,
-        with_events: bool,
-    ) -> BoxFuture<'a, Result<Option<Ledger>, Unavailable>> {
-        Box::pin(
-            async move { self.inner.whole_ledger(selector, with_events).await.map_err(|error| self.mask_error(error)) },
-        )
-    }
-
-    fn ledger<'a>(
-        &'a self,
-        selector: &'a LedgerSelector,
-    ) -> BoxFuture<'a, Result<Option<Vec<LedgerRow>>, Unavailable>> {
-        Box::pin(async move { self.inner.ledger(selector).await.map_err(|error| self.mask_error(error)) })
+    fn ledger(&self) -> Option<Arc<dyn LedgerAccess>> {
+        Some(Arc::new(SecretMasker { inner: self.inner.ledger()?, destination: Arc::clone(&self.destination) }))
     }
 
     fn recheck<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Option<Unavailable>, Unavailable>> {
@@ -172,9 +155,23 @@ impl SinkFactory for SecretMasker<Arc<dyn SinkFactory>> {
             Ok(loss.map(|error| self.mask_error(error)))
         })
     }
+}
 
-    fn rename_ledger<'a>(&'a self, from: &'a LedgerSelector, to: &'a str) -> BoxFuture<'a, Result<(), Unavailable>> {
-        Box::pin(async move { self.inner.rename_ledger(from, to).await.map_err(|error| self.mask_error(error)) })
+impl LedgerAccess for SecretMasker<Arc<dyn LedgerAccess>> {
+    fn read<'a>(
+        &'a self,
+        selector: &'a LedgerSelector,
+        with_events: bool,
+    ) -> BoxFuture<'a, Result<Ledger, Unavailable>> {
+        Box::pin(async move { self.inner.read(selector, with_events).await.map_err(|error| self.mask_error(error)) })
+    }
+
+    fn rename<'a>(&'a self, from: &'a LedgerSelector, to: &'a str) -> BoxFuture<'a, Result<(), Unavailable>> {
+        Box::pin(async move { self.inner.rename(from, to).await.map_err(|error| self.mask_error(error)) })
+    }
+
+    fn inherited<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Vec<Seq>, Unavailable>> {
+        Box::pin(async move { self.inner.inherited(context).await.map_err(|error| self.mask_error(error)) })
     }
 }
 

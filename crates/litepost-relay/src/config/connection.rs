@@ -6,6 +6,8 @@ use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::sync::Arc;
 
+use litepost_engine::settings::DestinationSettings;
+
 use super::build_context::BuildContext;
 use super::keys::DeliveryKeys;
 use super::policy;
@@ -69,8 +71,15 @@ fn names(statements: bool) -> Vec<&'static str> {
     sinks::registry().iter().filter(|kind| kind.statements == statements).map(|kind| kind.name).collect()
 }
 
-/// Has the sink type check the settings and make a factory; connects nowhere and writes nothing. The number differs when
-/// the settings do.
+/// A destination's factory, and the settings that go with it.
+pub(crate) struct BuiltDestination {
+    pub(super) factory: Arc<dyn SinkFactory>,
+    /// Differs when the settings do, so that a reload notices them.
+    pub(super) fingerprint: u64,
+    pub(super) settings: DestinationSettings,
+}
+
+/// Has the sink type check the settings and make a factory; connects nowhere and writes nothing.
 pub(crate) fn build(
     kind: &'static SinkType,
     name: &Arc<str>,
@@ -78,9 +87,13 @@ pub(crate) fn build(
     target: &TargetSpec,
     context: &BuildContext<'_>,
     problems: &mut Vec<ConfigProblem>,
-) -> Option<(Arc<dyn SinkFactory>, u64)> {
+) -> Option<BuiltDestination> {
     if context.skip_connections {
-        return Some((Arc::new(PlaceholderFactory), 0));
+        return Some(BuiltDestination {
+            factory: Arc::new(PlaceholderFactory),
+            fingerprint: 0,
+            settings: DestinationSettings::default(),
+        });
     }
     if is_unusable(kind, target, problems) {
         return None;
@@ -114,7 +127,10 @@ pub(crate) fn build(
             let factory = writer::factory_for_pattern(app, target, context.folder, problems)
                 .unwrap_or_else(|| rotation::with_secret_rotation(kind, settings, &target.connection, factory));
             let factory = super::conceal::with_masked_secrets(name, &target.connection, factory);
-            Some(super::expressions::apply((factory, fingerprint), name, &target.expressions, problems))
+
+            let mut built = BuiltDestination { factory, fingerprint, settings: DestinationSettings::default() };
+            super::expressions::apply(&mut built, name, &target.expressions, problems);
+            Some(built)
         }
         Err(mut error) => {
             error.message = super::expressions::mask_error(&target.connection, &error.message);

@@ -9,11 +9,11 @@ use std::sync::Arc;
 use litepost_connect::mask::{self, SecretMasks};
 use litepost_sinks::expression::{self, EventExpression};
 
+use super::connection::BuiltDestination;
 use super::keys::{ConfiguredValue, ExpressionKeys};
 use super::problem::ConfigProblem;
 use super::reader::{TomlEntry, TomlNode, TomlValue};
 use super::values::ValueKind;
-use crate::sink::SinkFactory;
 
 /// The text of a SQLite expression. `Debug` does not show it.
 #[derive(Clone, PartialEq, Eq, Hash)]
@@ -45,25 +45,27 @@ impl ValueKind for ExpressionText {
     }
 }
 
-/// Attaches `where` and `body`, if either is set, to a factory. They also go into its fingerprint, by which a reload
+/// Adds `where` and `body`, if either is set, to a destination. They also go into its fingerprint, by which a reload
 /// detects changed settings.
 pub(super) fn apply(
-    (factory, fingerprint): (Arc<dyn SinkFactory>, u64),
+    built: &mut BuiltDestination,
     destination: &Arc<str>,
     keys: &ExpressionKeys,
     problems: &mut Vec<ConfigProblem>,
-) -> (Arc<dyn SinkFactory>, u64) {
+) {
     let settings = [&keys.r#where, &keys.body].map(Option::as_ref);
     if settings == [None, None] {
-        return (factory, fingerprint);
+        return;
     }
 
     let expression_texts = settings.map(|setting| setting.map(|setting| &setting.value));
     let mut hasher = DefaultHasher::new();
-    (fingerprint, expression_texts).hash(&mut hasher);
+    (built.fingerprint, expression_texts).hash(&mut hasher);
 
     let [condition, body] = settings.map(|setting| compile_expression(destination, setting?, problems));
-    (expression::attach(factory, Arc::clone(destination), condition, body), hasher.finish())
+    let transform = expression::transform(Arc::clone(&built.factory), Arc::clone(destination), condition, body);
+    built.settings.transform = Some(transform);
+    built.fingerprint = hasher.finish();
 }
 
 /// Registers the expression's secrets for masking, and compiles it. `None` if a problem was reported.

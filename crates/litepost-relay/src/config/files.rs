@@ -11,28 +11,21 @@ use super::keys::DeliveryKeys;
 use super::policy::{DeliveryPolicy, FilePolicy};
 use super::replica::ConfiguredReplica;
 use super::resolve::{App, AppOutbox, ConfiguredTable, Destination};
+use crate::stores::OutboxLocation;
 
 /// An outbox file and what is delivered from it.
 #[derive(Clone)]
 pub struct OutboxFile {
     /// The app it belongs to.
     pub app: String,
-    /// The file, or the PostgreSQL URL without its password.
-    pub path: PathBuf,
+    /// Where it is.
+    pub location: OutboxLocation,
     /// The table whose file it is, in an app with `db_dir`.
     pub table: Option<String>,
     /// The settings of the file as a whole.
     pub policy: FilePolicy,
     /// What is delivered from it, with the policy that holds for this file.
     pub routes: Vec<(Destination, DeliveryPolicy)>,
-}
-
-impl OutboxFile {
-    #[doc(hidden)]
-    #[must_use]
-    pub fn location(&self) -> crate::stores::OutboxLocation {
-        crate::stores::OutboxLocation::of(&self.path)
-    }
 }
 
 impl App {
@@ -54,10 +47,10 @@ impl App {
     /// `is_outbox` decides about the files of a `db_dir` that only a topic pattern takes.
     fn files_where(&self, is_outbox: fn(PathBuf) -> bool) -> Vec<OutboxFile> {
         match &self.outbox {
-            AppOutbox::Database(path) => {
-                let database_file = |path| OutboxFile {
+            AppOutbox::Database(location) => {
+                let database_file = |location| OutboxFile {
                     app: self.name.clone(),
-                    path,
+                    location,
                     table: None,
                     policy: self.database_policy(),
                     routes: self
@@ -67,8 +60,10 @@ impl App {
                         .collect(),
                 };
 
-                let paths = self.pattern.as_ref().map_or_else(|| vec![path.clone()], PathPattern::files);
-                paths.into_iter().map(database_file).collect()
+                match &self.pattern {
+                    Some(pattern) => pattern.files().into_iter().map(OutboxLocation::File).map(database_file).collect(),
+                    None => vec![database_file(location.clone())],
+                }
             }
             AppOutbox::Folder(folder) => {
                 let lookups: Vec<DestinationLookup<'_>> =
@@ -182,7 +177,7 @@ impl App {
 
         OutboxFile {
             app: self.name.clone(),
-            path: folder.join(format!("{table}.db")),
+            location: OutboxLocation::File(folder.join(format!("{table}.db"))),
             policy: policies.of_table(&table),
             table: Some(table),
             routes,

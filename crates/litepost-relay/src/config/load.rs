@@ -206,8 +206,6 @@ fn finish(
     if problems.iter().any(|problem| problem.severity == Severity::Error) {
         return Err(ConfigError::Invalid { source_file: source, problems });
     }
-    // Only now, so that an invalid configuration leaves the passwords of a running relay alone.
-    apps.iter().filter_map(|app| app.postgres.as_ref()).for_each(|url| drop(url.register()));
     Ok(Config { source, folder, admin: admin.unwrap_or_default(), apps, warnings: problems })
 }
 

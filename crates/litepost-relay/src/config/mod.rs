@@ -51,9 +51,9 @@ mod webhook;
 mod words;
 mod writer;
 
-pub use litepost_engine::extra::OnCopy;
+pub use litepost_engine::settings::OnCopy;
 #[doc(hidden)]
-pub use litepost_engine::extra::SuccessionPolicy;
+pub use litepost_engine::settings::SuccessionPolicy;
 
 pub use admin::AdminConfig;
 pub use admin_values::{AdminToken, HeartbeatUrl, ListenAddress};

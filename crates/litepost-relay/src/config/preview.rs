@@ -22,7 +22,7 @@ pub fn preview(
     }
 
     let mask_secrets = |text: &str| mask::apply(&destination.name, text);
-    let event = match destination.factory.extra_settings().transform {
+    let event = match &destination.settings.transform {
         Some(transform) => transform.apply(&event)?,
         None => Some(event),
     };

@@ -2,15 +2,14 @@
 //!
 //! Invariants: the hash is stored, so its input must never change; no credential and no value of a variable goes into it.
 
-use std::sync::Arc;
-
-use litepost_engine::extra::{ExtraSettings, SuccessionPolicy};
+use litepost_engine::settings::SuccessionPolicy;
 use serde_json::{Value as Json, json};
 
+use super::connection::BuiltDestination;
 use super::reader::{TomlNode, TomlValue};
 use super::spec::{AppSpec, TargetSpec};
 use super::words::StartSetting;
-use crate::sink::{SinkFactory, SinkType};
+use crate::sink::SinkType;
 
 /// The keys of `connection` that say where events go.
 const ADDRESS: [&str; 15] = [
@@ -34,17 +33,12 @@ const ADDRESS: [&str; 15] = [
 /// A URL's parameter is a credential if its name ends with one of these.
 const CREDENTIAL_SUFFIXES: [&str; 8] = ["token", "password", "passphrase", "secret", "key", "sig", "signature", "auth"];
 
-/// Marks the factory of a sink without a ledger with a hash of where it delivers, by which the outbox recognises it
+/// Marks a sink without a ledger with a hash of where it delivers, by which the outbox recognises it
 /// under another name. `start = "continue"` is marked too, and changes the fingerprint.
-pub(super) fn attach(
-    (factory, fingerprint): (Arc<dyn SinkFactory>, u64),
-    kind: &SinkType,
-    app: &AppSpec,
-    target: &TargetSpec,
-) -> (Arc<dyn SinkFactory>, u64) {
-    let has_ledger = kind.statements || factory.remembers();
+pub(super) fn apply(built: &mut BuiltDestination, kind: &SinkType, app: &AppSpec, target: &TargetSpec) {
+    let has_ledger = kind.statements || built.factory.capabilities().remembers;
     if has_ledger {
-        return (factory, fingerprint);
+        return;
     }
 
     // The destination's `start` overrides the app's.
@@ -69,12 +63,9 @@ pub(super) fn attach(
 
     // A reload detects changed settings by the fingerprint.
     let continues_predecessor = succession == Some(SuccessionPolicy::Continue);
-    let fingerprint = fingerprint.wrapping_add(continues_predecessor.into());
-    let factory = ExtraSettings::attach(factory, |extra| {
-        extra.receiver = Some(hash);
-        extra.succession = succession;
-    });
-    (factory, fingerprint)
+    built.fingerprint = built.fingerprint.wrapping_add(continues_predecessor.into());
+    built.settings.receiver = Some(hash);
+    built.settings.succession = succession;
 }
 
 /// A value as it is written in the file, with its `${…}` unresolved and without credentials.

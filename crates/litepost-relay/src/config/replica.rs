@@ -9,6 +9,7 @@ mod values;
 use std::sync::Arc;
 
 use litepost::location::PathPattern;
+use litepost_engine::settings::DestinationSettings;
 use litepost_replicate::{Replication, ReplicationOptions};
 
 pub(super) use self::kinds::{REPLICA_TYPES, is_kind};
@@ -185,7 +186,8 @@ pub(super) fn resolve(
         short: target.name.clone(),
         kind,
         factory,
-        settings: fingerprint,
+        fingerprint,
+        settings: DestinationSettings::default(),
         topics: vec![litepost_replicate::TOPIC.to_owned()],
         headers: Vec::new(),
         tables: Arc::new([]),

@@ -7,6 +7,10 @@ use std::collections::HashSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use litepost::location::PathPattern;
+use litepost::location::database_path;
+use litepost_engine::settings::DestinationSettings;
+
 use super::build_context::BuildContext;
 use super::checks;
 use super::connection;
@@ -18,8 +22,7 @@ use super::replica::{self, ConfiguredReplica};
 use super::spec::{AppSpec, InheritableKeys, TargetSpec};
 use super::variables::VariableSources;
 use crate::sink::{SinkFactory, SinkType};
-use litepost::location::PathPattern;
-use litepost::location::database_path;
+use crate::stores::OutboxLocation;
 
 /// An application: where its events are, and where they go.
 #[derive(Clone)]
@@ -35,8 +38,6 @@ pub struct App {
     pub(crate) change_format: super::keys::ChangeFormatKeys,
     /// Set if `database` has wildcards.
     pub(crate) pattern: Option<PathPattern>,
-    /// Set if `database` is a PostgreSQL URL.
-    pub(crate) postgres: Option<crate::stores::PostgresUrl>,
     /// `sleep`, unless `database` is a PostgreSQL URL.
     pub(crate) file_sleep_ms: Option<i64>,
     pub(crate) unrouted: super::keys::UnroutedKeys,
@@ -54,9 +55,8 @@ pub struct App {
 /// Where an application keeps its events.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AppOutbox {
-    /// In its own database, or in each database that a pattern matches; see [`App::is_pattern`]. For PostgreSQL, the
-    /// "path" is the URL without its password.
-    Database(PathBuf),
+    /// In its own database, or in each database that a pattern matches; see [`App::is_pattern`].
+    Database(OutboxLocation),
     /// In one file per table in this folder.
     Folder(PathBuf),
 }
@@ -73,7 +73,9 @@ pub struct Destination {
     /// Makes its connections.
     pub factory: Arc<dyn SinkFactory>,
     /// A number that differs when what `factory` was made of does.
-    pub settings: u64,
+    pub fingerprint: u64,
+    /// Its settings that apply to every file.
+    pub settings: DestinationSettings,
     /// The patterns of `topics`; empty for a database without `events_table`.
     pub topics: Vec<String>,
     /// The names and patterns of `headers`; empty when it takes any.
@@ -175,8 +177,10 @@ fn app(
 ) -> Option<App> {
     checks::app(spec, problems);
     let outbox = match (&spec.keys.database, &spec.keys.db_dir) {
-        (Some(database), None) if spec.postgres.is_some() => Some(AppOutbox::Database(PathBuf::from(&database.value))),
-        (Some(database), None) => Some(AppOutbox::Database(context.folder.join(&database.value))),
+        (Some(database), None) => Some(AppOutbox::Database(match &spec.postgres {
+            Some(url) => url.location(),
+            None => OutboxLocation::File(context.folder.join(&database.value)),
+        })),
         (None, Some(folder)) => Some(AppOutbox::Folder(context.folder.join(&folder.value))),
         (Some(database), Some(folder)) => {
             problems.push(
@@ -214,7 +218,6 @@ fn app(
         name: spec.name.clone(),
         changes: spec.changes.clone(),
         pattern,
-        postgres: spec.postgres.clone(),
         file_sleep_ms: spec.database_file().and(spec.server.sleep.as_ref()).and_then(|sleep| sleep.value.0),
         outbox: outbox?,
         destinations,
@@ -291,15 +294,16 @@ fn destination(
         })
         .collect();
     let name: Arc<str> = format!("{}.{}", app.name, target.name).into();
-    let built = connection::build(kind, &name, app, target, context, problems)?;
-    let built = super::table_order::apply(built, app, target);
+    let mut built = connection::build(kind, &name, app, target, context, problems)?;
+    super::table_order::apply(&mut built, app, target);
     // `doctor` skips the connections, and would fail for any warning.
     problems.extend(super::table_order::advice(app, target).filter(|_| !context.skip_connections));
-    let (factory, settings) =
-        super::receiver::attach(super::keyed::apply(built, app, target, problems), kind, app, target);
+    super::keyed::apply(&mut built, app, target, problems);
+    super::receiver::apply(&mut built, kind, app, target);
+    let connection::BuiltDestination { factory, fingerprint, settings } = built;
     let mut policy = DeliveryPolicy::of(&delivery, &retry, minutes);
     super::webhook::extend_timeout(target, &delivery, &mut policy);
-    if factory.needs_watermark()
+    if factory.capabilities().needs_watermark
         && policy.concurrency > 1
         && let Some(given) = &delivery.concurrency
     {
@@ -312,7 +316,7 @@ fn destination(
     }
     let headers = target.keys.headers.as_ref().map_or_else(Vec::new, |given| given.value.0.clone());
     let (short, topics) = (target.name.clone(), topics(target));
-    Some(Destination { name, short, kind, factory, settings, topics, headers, tables, policy })
+    Some(Destination { name, short, kind, factory, fingerprint, settings, topics, headers, tables, policy })
 }
 
 fn topics(target: &TargetSpec) -> Vec<String> {

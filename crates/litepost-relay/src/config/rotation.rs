@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 use super::reader::{TomlEntry, TomlNode, TomlValue, table_of};
 use super::secret_source::SecretReference;
 use crate::clock;
+use crate::sink::SinkCapabilities;
 use crate::sink::{Batch, Sink, SinkContext, SinkFactory, SinkSettings, SinkType};
 
 /// Least time between two reads when the destination denies access.
@@ -44,7 +45,7 @@ pub(super) fn with_secret_rotation(
 ) -> Arc<dyn SinkFactory> {
     let mut entries = connection.to_vec();
     // An exclusive destination has no login, and a second factory would be locked out by the first.
-    if factory.is_exclusive() || external_secrets(&mut entries).is_empty() {
+    if factory.capabilities().is_exclusive || external_secrets(&mut entries).is_empty() {
         return factory;
     }
 
@@ -141,7 +142,9 @@ impl RotatingSecrets {
         let factory = self.kind.make(settings).map_err(generic_error)?;
 
         let delivery_properties = |factory: &dyn SinkFactory| {
-            (factory.needs_watermark(), factory.remembers(), factory.batches_at_once(), factory.per_event())
+            let SinkCapabilities { needs_watermark, remembers, batches_at_once, per_event, .. } =
+                factory.capabilities();
+            (needs_watermark, remembers, batches_at_once, per_event)
         };
         if delivery_properties(&*factory) != delivery_properties(&*self.current_factory()) {
             return Err("the new value changes how events are delivered; run `litepost reload`".to_owned());

@@ -3,31 +3,26 @@
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::sync::Arc;
 
-use litepost_engine::extra::ExtraSettings;
 use litepost_engine::table_gate::TableOrder;
 
+use super::connection::BuiltDestination;
 use super::problem::ConfigProblem;
 use super::spec::{AppSpec, TargetSpec};
-use crate::sink::SinkFactory;
 
-/// Adds the order of the tables to a factory and to its fingerprint, if `ordered_tables` or a `writer_class` is set.
-pub(super) fn apply(
-    (factory, fingerprint): (Arc<dyn SinkFactory>, u64),
-    app: &AppSpec,
-    target: &TargetSpec,
-) -> (Arc<dyn SinkFactory>, u64) {
+/// Adds the order of the tables to a destination and to its fingerprint, if `ordered_tables` or a `writer_class` is set.
+pub(super) fn apply(built: &mut BuiltDestination, app: &AppSpec, target: &TargetSpec) {
     let has_writer_class = target.writer_class.is_some();
     let is_requested = target.table_order.ordered_tables.as_ref().is_some_and(|ordered_tables| ordered_tables.value);
     if !has_writer_class && !is_requested {
-        return (factory, fingerprint);
+        return;
     }
 
     let tables: Arc<[String]> = target.tables.iter().map(|table| table.name.clone()).collect();
     let mut hasher = DefaultHasher::new();
-    (fingerprint, is_requested, &tables).hash(&mut hasher);
+    (built.fingerprint, is_requested, &tables).hash(&mut hasher);
 
-    let order = has_several_files(app, target).then(|| TableOrder::new(tables, has_writer_class));
-    (ExtraSettings::attach(factory, |extra| extra.table_order = order), hasher.finish())
+    built.settings.table_order = has_several_files(app, target).then(|| TableOrder::new(tables, has_writer_class));
+    built.fingerprint = hasher.finish();
 }
 
 /// Advises setting `ordered_tables` where it matters, and removing it where it misleads.

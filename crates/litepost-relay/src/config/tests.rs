@@ -72,7 +72,7 @@ fn the_fixed_example_with_every_default() {
     };
     assert_eq!(audit.policy, policy);
     let [file] = &config.files()[..] else { panic!() };
-    assert_eq!(file.path, config.folder.join("shop.db"));
+    assert_eq!(file.location.file().unwrap(), config.folder.join("shop.db"));
     assert_eq!(file.routes.len(), 2);
     assert_eq!(
         file.policy,
@@ -119,8 +119,11 @@ tables = ["wallet_transactions", "loan_placements"]
 path = "${TURSO_URL}"
 "#;
     let config = try_load(multi, &[("PULSEVIEW_TURSO_URL", "a.db"), ("TURSO_URL", "b.db")]).unwrap();
-    let files: Vec<String> =
-        config.files().iter().map(|f| f.path.strip_prefix(&config.folder).unwrap().display().to_string()).collect();
+    let files: Vec<String> = config
+        .files()
+        .iter()
+        .map(|f| f.location.file().unwrap().strip_prefix(&config.folder).unwrap().display().to_string())
+        .collect();
     assert_eq!(
         files,
         [
@@ -317,7 +320,7 @@ fn code_and_file_mean_the_same() {
     let [warehouse, audit] = &built.apps[0].destinations[..] else { panic!() };
     assert_eq!((audit.policy.retry.first_ms, audit.policy.retry.max_attempts), (1_000, Some(4)));
     assert_eq!((warehouse.policy.batch_size, warehouse.tables[0].name.as_str()), (7, "orders"));
-    assert_eq!(built.files()[0].path, Path::new("/srv/shop.db"));
+    assert_eq!(built.files()[0].location.file().unwrap(), Path::new("/srv/shop.db"));
 
     let error = ConfigBuilder::new().app(AppBuilder::new("shop").database("x").batch_size(0)).build(".").unwrap_err();
     assert!(
@@ -389,16 +392,6 @@ fn retain_accepts_its_default() {
 
 mod system {
     use super::*;
-
-    #[test]
-    fn a_destination_that_does_not_read_ahead_gets_no_upcoming_events() {
-        let stream = "[app.shop.sink.stream]\ntype = \"redis\"\ntopics = [\"orders\"]\nconnection = { url = \"redis://127.0.0.1\" }\n";
-        let config = load(&format!("{SHOP}{stream}")).relay();
-        let mut told: Vec<_> =
-            config.sources[0].destinations.iter().map(|d| (&*d.name, d.pipeline.names_upcoming)).collect();
-        told.sort_unstable();
-        assert_eq!(told, [("shop.audit", false), ("shop.stream", false), ("shop.warehouse", false)]);
-    }
 
     #[test]
     #[cfg(feature = "mqtt")]

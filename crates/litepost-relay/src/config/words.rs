@@ -4,7 +4,7 @@
 
 use litepost_core::Ordering;
 use litepost_core::pipeline::OnDead;
-use litepost_engine::extra::OnCopy;
+use litepost_engine::settings::OnCopy;
 use litepost_replicate::changes::ChangeFormat;
 use serde_json::json;
 

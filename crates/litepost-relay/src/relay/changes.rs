@@ -12,7 +12,7 @@ use litepost_replicate::changes::{self, CaptureDeclaration, CaptureReport, Schem
 use parking_lot::Mutex;
 
 use super::connection::{FileConnection, SchemaMark};
-use super::unrouted::UnroutedRetention;
+use super::live_settings::SharedLiveSettings;
 
 /// Polls run on the thread that saves cursors, so they do not wait long for the application's lock.
 const BUSY_TIMEOUT_MS: u32 = 1_000;
@@ -48,7 +48,7 @@ impl AppliedChanges {
 
 pub(super) struct ChangeCapture {
     path: PathBuf,
-    settings: UnroutedRetention,
+    settings: SharedLiveSettings,
     applied_changes: AppliedChanges,
     declaration: Option<CaptureDeclaration>,
     phase: CapturePhase,
@@ -69,7 +69,7 @@ impl ChangeCapture {
     /// Despite the name of its type, `settings` also declares the tables to capture.
     pub(super) fn new(
         path: &Path,
-        settings: UnroutedRetention,
+        settings: SharedLiveSettings,
         applied_changes: AppliedChanges,
         schema: &SchemaMark,
     ) -> Self {

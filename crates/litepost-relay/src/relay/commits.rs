@@ -28,11 +28,7 @@ impl CommitWatcher {
             let sender = sender.clone();
             notifier.watch(database, Arc::new(move || sender.try_send(()).unwrap_or_default()))
         };
-        let subscriptions = databases
-            .iter()
-            .filter(|name| crate::stores::OutboxLocation::of(name).file().is_some())
-            .map(subscribe)
-            .collect();
+        let subscriptions = databases.iter().map(subscribe).collect();
         Self { hints: (hints, subscriptions).into(), _sender: sender, recheck: RecheckBackoff::IDLE }
     }
 

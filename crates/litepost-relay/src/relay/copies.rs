@@ -1,7 +1,7 @@
 //! Carries out `on_copy` for an outbox that is a copy of the one that was delivered from.
 
 use litepost::StoreError;
-use litepost_engine::extra::OnCopy;
+use litepost_engine::settings::OnCopy;
 use litepost_store::operations::{AuditAttribution, Operator};
 
 use super::{OutboxConfig, SourceConfig};
@@ -10,8 +10,8 @@ impl SourceConfig {
     /// Makes a copy with `on_copy = "new"` independent, after calling `before_detaching`. Blocks.
     #[doc(hidden)]
     pub fn detach_copy(&self, before_detaching: impl FnOnce()) -> Result<(), StoreError> {
-        let outbox = self.clone().unpack().outbox;
-        let is_copy = || outbox.location().store().read(|snapshot| Ok(snapshot.is_copy())).unwrap_or(false);
+        let outbox = &self.outbox;
+        let is_copy = || outbox.location.store().read(|snapshot| Ok(snapshot.is_copy())).unwrap_or(false);
         if outbox.on_copy != OnCopy::New || !is_copy() {
             return Ok(());
         }
@@ -24,7 +24,7 @@ impl SourceConfig {
 impl OutboxConfig {
     /// Applies `on_copy` to a copied outbox: adopts it as the original, or makes it independent. Blocks.
     fn apply_on_copy(&self) -> Result<(), StoreError> {
-        let location = self.location();
+        let location = &self.location;
         let open_operator = |policy: &str| {
             Operator::open(
                 &*location.store(),

@@ -68,7 +68,7 @@ impl FileNotifier {
     }
 
     fn watcher(&self) -> MutexGuard<'_, Option<RecommendedWatcher>> {
-        lock(self.watcher.get_or_init(|| Mutex::new(start_watcher(Arc::clone(&self.subscribers)))))
+        self.watcher.get_or_init(|| Mutex::new(start_watcher(Arc::clone(&self.subscribers)))).lock()
     }
 }
 

@@ -3,7 +3,6 @@
 //! Every relay runs a sequencer, which also deletes pruned events. Only the one with the lease moves events, but each reports
 //! the head, and that wakes the reader. Connections reopen by themselves, so a restart of the server closes nothing here.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 
 use litepost_core::Seq;
@@ -18,7 +17,7 @@ use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use super::config::OutboxConfig;
-use super::unrouted::{StoredSettings, UnroutedRetention};
+use super::live_settings::{SharedLiveSettings, StoredSettings};
 use crate::stores::{self, OutboxLocation};
 
 /// Dropping it waits for its threads.
@@ -39,11 +38,10 @@ pub(super) fn open(
     config: &OutboxConfig,
     destinations: &[DestinationConfig],
     memory_budget: BudgetShare,
-    live_settings: UnroutedRetention,
+    live_settings: SharedLiveSettings,
     stop: CancellationToken,
     until_idle: bool,
 ) -> Result<OpenPostgresOutbox, StoreError> {
-    let outbox_name = config.path.clone();
     let lanes = store.lanes()?;
 
     // A restored or promoted database may reuse positions that were delivered.
@@ -58,7 +56,7 @@ pub(super) fn open(
     let mut lanes = PostgresLanes {
         store: store.clone(),
         lanes,
-        outbox_name,
+        location: config.location.clone(),
         live_settings,
         last_stored_settings: StoredSettings::default(),
     };
@@ -81,7 +79,7 @@ pub(super) fn open(
         backlog,
         replaced: replaced.clone(),
     });
-    let sequencer = store.start_sequencer(on_sequenced(Arc::clone(&outbox), config.location()))?;
+    let sequencer = store.start_sequencer(on_sequenced(Arc::clone(&outbox), config.location.clone()))?;
 
     let outbox: Arc<dyn Outbox> = outbox;
     let coverage = TopicCoverage::default();
@@ -114,7 +112,7 @@ fn on_sequenced(
     move |poll_result| {
         let error = poll_result.err().map(explain);
         if let OutboxLocation::Postgres(shared_outbox) = &location {
-            shared_outbox.state().last_error = poll_result.err().map(StoreError::to_string);
+            shared_outbox.state().lock().last_error = poll_result.err().map(StoreError::to_string);
         }
 
         match &error {
@@ -171,8 +169,8 @@ impl Outbox for PostgresOutbox {
 struct PostgresLanes {
     store: PostgresStore,
     lanes: Box<dyn LaneWrite>,
-    outbox_name: PathBuf,
-    live_settings: UnroutedRetention,
+    location: OutboxLocation,
+    live_settings: SharedLiveSettings,
     /// The settings that this relay stored last.
     last_stored_settings: StoredSettings,
 }
@@ -185,7 +183,7 @@ impl LaneConnection for PostgresLanes {
     /// Stores the size limits and the retention of unrouted events. Only changes are written, so that relays with
     /// different configurations do not keep overwriting each other.
     fn before_housekeeping(&mut self) -> Result<(), StoreError> {
-        let settings = self.live_settings.stored_settings(&self.outbox_name);
+        let settings = self.live_settings.stored_settings(&self.location);
         if settings == self.last_stored_settings {
             return Ok(());
         }

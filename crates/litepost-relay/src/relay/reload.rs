@@ -20,13 +20,14 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
 
-use super::config::{RelayConfig, SourceConfig, UnpackedSourceConfig};
+use super::config::{RelayConfig, SourceConfig};
+use super::live_settings::SharedLiveSettings;
 use super::notifier::FileNotifier;
 use super::source::{RecurringScheduler, ReplicaWakeState, SourceTask, StateBetweenTurns, TurnLimits};
 use super::starts;
 use super::table_order::TableFiles;
-use super::unrouted::UnroutedRetention;
 use crate::sink::SinkFactory;
+use crate::stores::OutboxLocation;
 
 /// A stop waits for the deliveries in flight, and a start may ask another relay for its lanes. Both go on after this time.
 const SETTLED_WITHIN: Duration = Duration::from_secs(30);
@@ -91,7 +92,7 @@ pub(super) async fn next(inbox: &mut Option<ReloadReceiver>) -> Option<ReloadReq
 
 struct RunningSource {
     id: usize,
-    config: UnpackedSourceConfig,
+    config: SourceConfig,
     stop: CancellationToken,
     orders: Option<mpsc::UnboundedSender<DestinationUpdate>>,
     scheduler: RecurringScheduler,
@@ -119,25 +120,19 @@ pub(super) struct SourceSupervisor {
     turns: Arc<TurnLimits>,
     table_files: TableFiles,
     pulse: RelayHeartbeats,
-    unrouted: UnroutedRetention,
-    tasks: JoinSet<(usize, Vec<DetailedReport>)>,
+    live_settings: SharedLiveSettings,
+    tasks: JoinSet<(usize, Vec<LaneReport>)>,
     running: Vec<RunningSource>,
     /// Files that begin when the tasks that still work on them have ended.
-    waiting: Vec<(UnpackedSourceConfig, oneshot::Sender<()>)>,
+    waiting: Vec<(SourceConfig, oneshot::Sender<()>)>,
     next_id: usize,
-    reports: Vec<(usize, Vec<DetailedReport>)>,
+    reports: Vec<(usize, Vec<LaneReport>)>,
     /// One for each destination.
     factories: Vec<Arc<dyn SinkFactory>>,
 }
 
 impl SourceSupervisor {
-    pub(super) fn new(
-        stop: CancellationToken,
-        until_idle: bool,
-        reloads: bool,
-        pulse: RelayHeartbeats,
-        unrouted: UnroutedRetention,
-    ) -> Self {
+    pub(super) fn new(stop: CancellationToken, until_idle: bool, reloads: bool, pulse: RelayHeartbeats) -> Self {
         Self {
             stop,
             until_idle,
@@ -150,7 +145,7 @@ impl SourceSupervisor {
             turns: Arc::new(TurnLimits::new()),
             table_files: TableFiles::default(),
             pulse,
-            unrouted,
+            live_settings: SharedLiveSettings::default(),
             tasks: JoinSet::new(),
             running: Vec::new(),
             waiting: Vec::new(),
@@ -163,7 +158,6 @@ impl SourceSupervisor {
     /// Starts all; the future ends when they are under way.
     pub(super) fn start(&mut self, mut sources: Vec<SourceConfig>) -> impl Future<Output = ()> + Send + 'static {
         starts::backdate_starts(&mut sources, |_| false);
-        let sources: Vec<_> = sources.into_iter().map(SourceConfig::unpack).collect();
         self.configure(&sources);
         let mut started = Vec::with_capacity(sources.len());
         for source in sources {
@@ -177,21 +171,21 @@ impl SourceSupervisor {
         }
     }
 
-    fn configure(&mut self, sources: &[UnpackedSourceConfig]) {
+    fn configure(&mut self, sources: &[SourceConfig]) {
         self.turns.count_files(sources);
-        self.unrouted.configure(sources);
+        self.live_settings.configure(sources);
         let destinations = sources.iter().flat_map(|source| &source.destinations);
         let by_name: HashMap<_, _> =
             destinations.map(|destination| (&destination.name, &destination.factory)).collect();
         self.factories = by_name.into_values().cloned().collect();
     }
 
-    fn spawn(&mut self, config: UnpackedSourceConfig, waiting: Vec<oneshot::Sender<()>>) {
+    fn spawn(&mut self, config: SourceConfig, waiting: Vec<oneshot::Sender<()>>) {
         let id = self.next_id;
         self.next_id += 1;
         let stop = self.stop.child_token();
         let (sender, receiver) = mpsc::unbounded_channel();
-        let scheduler = RecurringScheduler::new(config.outbox.location());
+        let scheduler = RecurringScheduler::new(config.outbox.location.clone());
         if self.enqueues_recurring {
             scheduler.configure(&config.live.recurring);
         }
@@ -202,7 +196,7 @@ impl SourceSupervisor {
             notifier: Arc::clone(&self.notifier),
             share: self.shares.one_more(),
             pulse: self.pulse.clone(),
-            unrouted: self.unrouted.clone(),
+            live_settings: self.live_settings.clone(),
             turns: Arc::clone(&self.turns),
             table_files: self.table_files.clone(),
             end: stop.clone(),
@@ -221,7 +215,7 @@ impl SourceSupervisor {
             scheduler: scheduler.clone(),
         };
         let is_one_of_many = config.outbox.tenant.is_some() || config.outbox.may_be_missing;
-        let file = is_one_of_many.then(|| config.outbox.path.clone());
+        let file = config.outbox.location.file().filter(|_| is_one_of_many).map(Path::to_owned);
         let span = file.as_deref().map_or_else(tracing::Span::none, outbox_span);
         self.tasks.spawn(async move { (id, run_source(source, file).await) }.instrument(span));
         let orders = self.reloads.then_some(sender);
@@ -248,12 +242,13 @@ impl SourceSupervisor {
         if self.waiting.is_empty() {
             return;
         }
-        let busy: HashSet<PathBuf> = self.running.iter().map(|running| running.config.outbox.path.clone()).collect();
+        let busy: HashSet<OutboxLocation> =
+            self.running.iter().map(|running| running.config.outbox.location.clone()).collect();
         for (config, done) in std::mem::take(&mut self.waiting) {
             if self.stop.is_cancelled() {
                 continue;
             }
-            if busy.contains(&config.outbox.path) {
+            if busy.contains(&config.outbox.location) {
                 self.waiting.push((config, done));
             } else {
                 self.spawn(config, vec![done]);
@@ -262,12 +257,21 @@ impl SourceSupervisor {
     }
 
     /// Carries out another configuration; the answer comes when it is under way.
-    pub(super) fn apply(&mut self, ReloadRequest { mut config, is_reload, answer }: ReloadRequest) {
+    pub(super) fn apply(&mut self, ReloadRequest { config, is_reload, answer }: ReloadRequest) {
         // A task that broke down takes no more orders: its file begins anew.
         self.running.retain(RunningSource::works);
-        let paths: HashSet<&Path> = self.running.iter().map(|running| &*running.config.outbox.path).collect();
-        starts::backdate_starts(&mut config.sources, |path| paths.contains(path));
-        let sources: Vec<_> = config.sources.into_iter().map(SourceConfig::unpack).collect();
+        let mut sources = config.sources;
+
+        // The running tasks get a rotated password, and the new configuration's users see their errors.
+        let running: HashSet<&OutboxLocation> =
+            self.running.iter().map(|running| &running.config.outbox.location).collect();
+        for location in sources.iter().map(|source| &source.outbox.location) {
+            if let Some(running_location) = running.get(location) {
+                location.succeed(running_location);
+            }
+        }
+
+        starts::backdate_starts(&mut sources, |location| running.contains(location));
         let mut reloaded = self.compare(&sources);
         let mut done = Vec::new();
         let mut wait = || {
@@ -278,10 +282,10 @@ impl SourceSupervisor {
         // What waited for its turn waits in vain: the new configuration decides.
         self.waiting.clear();
         self.configure(&sources);
-        let wanted = by_path(sources.iter());
+        let wanted = by_location(sources.iter());
         for running in &mut self.running {
             let kept = wanted
-                .get(&*running.config.outbox.path)
+                .get(&running.config.outbox.location)
                 .copied()
                 .filter(|source| source.outbox == running.config.outbox);
             match (kept, &running.orders) {
@@ -302,13 +306,13 @@ impl SourceSupervisor {
                 }
             }
         }
-        let stopping: HashMap<PathBuf, bool> = self
+        let stopping: HashMap<OutboxLocation, bool> = self
             .running
             .iter()
-            .map(|running| (running.config.outbox.path.clone(), running.stop.is_cancelled()))
+            .map(|running| (running.config.outbox.location.clone(), running.stop.is_cancelled()))
             .collect();
         for source in sources {
-            match stopping.get(&source.outbox.path) {
+            match stopping.get(&source.outbox.location) {
                 Some(false) => {}
                 Some(true) => self.waiting.push((source, wait())),
                 None => self.spawn(source, vec![wait()]),
@@ -322,14 +326,14 @@ impl SourceSupervisor {
         });
     }
 
-    fn compare(&self, sources: &[UnpackedSourceConfig]) -> ReloadReport {
+    fn compare(&self, sources: &[SourceConfig]) -> ReloadReport {
         let mut reloaded = ReloadReport::default();
         let before = || self.running.iter().filter(|running| !running.stop.is_cancelled()).map(|r| &r.config);
-        let (old, new) = (by_path(before()), by_path(sources.iter()));
+        let (old, new) = (by_location(before()), by_location(sources.iter()));
         for source in before() {
             for destination in &source.destinations {
                 let name = destination.name.to_string();
-                let after = new.get(&*source.outbox.path);
+                let after = new.get(&source.outbox.location);
                 let found = after.and_then(|after| after.destinations.iter().find(|d| d.name == destination.name));
                 match found {
                     None => reloaded.stopped.push(name),
@@ -341,7 +345,7 @@ impl SourceSupervisor {
             }
         }
         for source in sources {
-            let known = old.get(&*source.outbox.path);
+            let known = old.get(&source.outbox.location);
             let is_new =
                 |d: &&DestinationConfig| !known.is_some_and(|k| k.destinations.iter().any(|o| o.name == d.name));
             reloaded.started.extend(source.destinations.iter().filter(is_new).map(|d| d.name.to_string()));
@@ -350,51 +354,33 @@ impl SourceSupervisor {
     }
 
     /// To be called when all files have ended.
-    pub(super) async fn finish(mut self) -> (RunReport, Vec<LaneDetails>) {
+    pub(super) async fn finish(mut self) -> RunReport {
         future::join_all(self.factories.iter().map(|factory| factory.close_shared())).await;
         let _ = tokio::task::spawn_blocking(super::replaced::join_wal_cleanup_threads).await;
         self.reports.sort_by_key(|(id, _)| *id);
-        let (details, lanes) = self.reports.into_iter().flat_map(|(_, lanes)| lanes).unzip();
-        (RunReport { lanes }, details)
+        RunReport { lanes: self.reports.into_iter().flat_map(|(_, lanes)| lanes).collect() }
     }
 }
 
-/// What the released [`LaneReport`] has no field for.
-#[derive(Clone, Debug)]
-#[non_exhaustive]
-pub struct LaneDetails {
-    /// The number of events that the lane has left out.
-    pub left_out: usize,
-    /// The lane's file, if it belongs to a pattern or a `db_dir`.
-    pub file: Option<PathBuf>,
-    /// The statements that a drain has left, because they wait for an earlier table. The first lane counts for all.
-    pub left_for_next_run: i64,
-}
-
-type DetailedReport = (LaneDetails, LaneReport);
-
 /// Runs the task of one outbox. `file` is its path if it belongs to a pattern or a `db_dir`.
-async fn run_source(source: SourceTask, file: Option<PathBuf>) -> Vec<DetailedReport> {
+async fn run_source(source: SourceTask, file: Option<PathBuf>) -> Vec<LaneReport> {
     let memory = source.memory.clone();
     let drained_table = source.table_files.of_outbox(&source.config).filter(|_| source.until_idle);
 
-    let reports = source.run().await;
+    let mut reports = source.run().await;
     let mut left_statements = match drained_table {
         Some(table) => table.finish_drain(&reports).await,
         None => HashMap::new(),
     };
 
-    let with_details = |report: LaneReport| {
-        let details = LaneDetails {
-            left_out: memory.left_out(&report.destination, report.lane),
-            file: file.clone(),
-            left_for_next_run: left_statements.remove(&report.destination).unwrap_or(0),
-        };
-        (details, report)
-    };
-    reports.into_iter().map(with_details).collect()
+    for report in &mut reports {
+        report.left_out = memory.left_out(&report.destination, report.lane);
+        report.file.clone_from(&file);
+        report.left_for_next_run = left_statements.remove(&report.destination).filter(|count| *count > 0);
+    }
+    reports
 }
 
-fn by_path<'a>(sources: impl Iterator<Item = &'a UnpackedSourceConfig>) -> HashMap<&'a Path, &'a UnpackedSourceConfig> {
-    sources.map(|source| (&*source.outbox.path, source)).collect()
+fn by_location<'a>(sources: impl Iterator<Item = &'a SourceConfig>) -> HashMap<&'a OutboxLocation, &'a SourceConfig> {
+    sources.map(|source| (&source.outbox.location, source)).collect()
 }

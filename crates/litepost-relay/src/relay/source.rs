@@ -33,10 +33,10 @@ pub(super) use self::session::StateBetweenTurns;
 pub(super) use self::turns::TurnLimits;
 use super::bridge::BridgeTask;
 use super::config::OutboxConfig;
+use super::live_settings::SharedLiveSettings;
 use super::notifier::FileNotifier;
 use super::snapshots::SnapshotTask;
 use super::table_order::TableFiles;
-use super::unrouted::UnroutedRetention;
 
 /// Delivers from one outbox.
 pub(super) struct SourceTask {
@@ -47,7 +47,7 @@ pub(super) struct SourceTask {
     /// What the file may keep in memory.
     pub(super) share: BudgetShare,
     pub(super) pulse: RelayHeartbeats,
-    pub(super) unrouted: UnroutedRetention,
+    pub(super) live_settings: SharedLiveSettings,
     pub(super) turns: Arc<TurnLimits>,
     pub(super) table_files: TableFiles,
     /// Ends the task.
@@ -115,12 +115,12 @@ impl SourceTask {
         }
 
         // After registration, so that a destination that starts with the next event gets sqloutbox's pending rows.
-        let bridging = BridgeTask::new(open.writer.handle(), &self.config.path, Arc::clone(&self.notifier));
-        let snapshots = SnapshotTask::new(open.writer.handle(), &self.config.path, self.stop.clone());
+        let bridging = BridgeTask::new(open.writer.handle(), self.config.path(), Arc::clone(&self.notifier));
+        let snapshots = SnapshotTask::new(open.writer.handle(), self.config.path(), self.stop.clone());
         if self.until_idle {
             bridging.once().await;
             self.scheduler.drain(&open.outbox, &mut lanes).await;
-            drain_old_queue(&self.config.path, open, &bridging, &mut lanes, &self.stop).await;
+            drain_old_queue(self.config.path(), open, &bridging, &mut lanes, &self.stop).await;
             snapshots.drain(&mut lanes).await;
         } else {
             let bridging = tokio::spawn(bridging.run(self.stop.clone()).in_current_span());

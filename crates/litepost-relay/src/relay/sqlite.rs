@@ -26,9 +26,9 @@ use super::changes::{AppliedChanges, ChangeCapture};
 use super::config::OutboxConfig;
 use super::connection::FileConnection;
 use super::disk::DiskMonitor;
+use super::live_settings::SharedLiveSettings;
 use super::notifier::FileNotifier;
 use super::replaced::OpenFile;
-use super::unrouted::UnroutedRetention;
 use super::wal::WalCheckpointer;
 use super::writer_journal;
 
@@ -74,7 +74,7 @@ pub(super) struct OpenRequest {
     pub(super) migration_guard: Arc<MigrationGuard>,
     pub(super) notifier: Arc<FileNotifier>,
     pub(super) memory_budget: BudgetShare,
-    pub(super) live_settings: UnroutedRetention,
+    pub(super) live_settings: SharedLiveSettings,
     /// Stops the relay.
     pub(super) stop: CancellationToken,
     /// Cancelled if the file is found to be replaced.
@@ -98,7 +98,7 @@ impl OpenRequest {
             session_stop: cancel_if_replaced,
             ..
         } = self;
-        let path = &config.path;
+        let path = config.path();
         let coverage = TopicCoverage::default();
         coverage.set(&destinations);
 
@@ -138,7 +138,7 @@ impl OpenRequest {
             checkpointer: WalCheckpointer::of(path),
             disk_monitor,
             live_settings,
-            path: path.clone(),
+            path: path.to_owned(),
             coverage: coverage.clone(),
             replica_capture: ReplicaCapture::default(),
             file_connection,
@@ -151,7 +151,7 @@ impl OpenRequest {
         let housekeeping = if is_disk_low { housekeeping } else { housekeeping.after(housekeeping_carryover) };
 
         let thread_error =
-            |error: std::io::Error| StoreError::CannotOpen { path: path.clone(), reason: error.to_string() };
+            |error: std::io::Error| StoreError::CannotOpen { path: path.to_owned(), reason: error.to_string() };
         let writer =
             WriterThread::start(Box::new(lanes), Arc::clone(&outbox), housekeeping, stop).map_err(thread_error)?;
         let reader = ReaderThread::start(Box::new(log), Arc::clone(&outbox), config.durable_reads, memory_budget)
@@ -180,8 +180,8 @@ fn store_limit_and_claim(config: &OutboxConfig, store: &mut LaneStore) -> Result
 
     // A copied or restored file would deliver events twice, so its claim fails unless `on_copy` resolves it.
     config.claim_resolving_copy(|| match &config.tenant {
-        Some(tenant) => store.claim_tenant_file(&config.path, tenant),
-        None => store.claim_file(&config.path),
+        Some(tenant) => store.claim_tenant_file(config.path(), tenant),
+        None => store.claim_file(config.path()),
     })
 }
 
@@ -219,7 +219,7 @@ pub(super) struct SqliteLanes {
     sqloutbox_queue: SqloutboxQueue,
     checkpointer: WalCheckpointer,
     disk_monitor: DiskMonitor,
-    live_settings: UnroutedRetention,
+    live_settings: SharedLiveSettings,
     path: PathBuf,
     coverage: TopicCoverage,
     replica_capture: ReplicaCapture,

@@ -32,7 +32,7 @@ impl TableFiles {
     /// The shared state of the outbox's file; `None` unless the outbox is in a `db_dir`.
     pub(super) fn of_outbox(&self, outbox: &OutboxConfig) -> Option<Arc<TableFile>> {
         let is_in_db_dir = outbox.may_be_missing;
-        is_in_db_dir.then(|| self.file_at(&outbox.path))
+        is_in_db_dir.then(|| self.file_at(outbox.path()))
     }
 
     fn file_at(&self, path: &Path) -> Arc<TableFile> {
@@ -44,7 +44,7 @@ impl TableFiles {
     pub(super) fn gate_factory(&self, file: Arc<TableFile>, is_drain: bool) -> TableGateFactory {
         let files = self.clone();
         Box::new(move |destination: &DestinationConfig, lane| {
-            let order = destination.factory.extra_settings().table_order?;
+            let order = destination.settings.table_order.clone()?;
             // The process that runs a user's `writer_class` orders the tables that are still delivering. The gate then
             // handles only the tables that have finished, which happens only in a drain.
             let scope = match (order.is_kept_by_writer, is_drain) {

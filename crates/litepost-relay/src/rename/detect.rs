@@ -17,7 +17,7 @@ use litepost_store::text::quoted;
 
 use crate::config::{Config, DeliveryPolicy, Destination, OutboxFile, StartSetting};
 use crate::inspect::InspectionFinding;
-use crate::sink::{LedgerRow, LedgerSelector, SinkFactory};
+use crate::sink::{LedgerRow, LedgerSelector, SinkFactory, ledger_rows};
 use crate::stores::OutboxLocation;
 
 /// The detection for one destination of one outbox file.
@@ -84,7 +84,7 @@ pub fn former_taker(
     destination: &Destination,
 ) -> Result<Option<String>, StoreError> {
     let detector = RenameDetector::new(config, file, destination);
-    file.location().store().read(|snapshot| detector.previous_table_destination(snapshot))
+    file.location.store().read(|snapshot| detector.previous_table_destination(snapshot))
 }
 
 impl RenameDetector {
@@ -110,7 +110,7 @@ impl RenameDetector {
 
         Self {
             table,
-            outbox: file.location(),
+            outbox: file.location.clone(),
             name: Arc::clone(&destination.name),
             factory: Arc::clone(&destination.factory),
             topics: file.table.as_ref().map_or_else(|| destination.filter(), |table| TopicFilter::exact([table])),
@@ -139,7 +139,7 @@ impl RenameDetector {
             return Ok(Some(InspectionFinding::broken(message, hint)));
         }
 
-        let has_ledger = self.factory.remembers() && self.factory.needs_watermark();
+        let has_ledger = self.factory.ledger().is_some();
         if !has_ledger {
             return Ok(None);
         }
@@ -197,9 +197,14 @@ impl RenameDetector {
         for lane in snapshot.cursors()? {
             let candidate = lane.destination;
             // A built-in type keeps a ledger, and a `writer_class` keeps a journal beside the outbox.
-            let journal = self.outbox.name().with_file_name(format!(".litepost-writer-{candidate}.state"));
+            let journal =
+                self.outbox.file().map(|file| file.with_file_name(format!(".litepost-writer-{candidate}.state")));
             let keeps_ledger = lane.ledger;
-            let is_other_kind = if table.is_writer_class { keeps_ledger } else { !keeps_ledger && journal.exists() };
+            let is_other_kind = if table.is_writer_class {
+                keeps_ledger
+            } else {
+                !keeps_ledger && journal.is_some_and(|journal| journal.exists())
+            };
             let still_takes_table = || table.destination_names.iter().any(|name| **name == candidate);
 
             // Its counters are not consulted: they lack a batch that was interrupted, and rows after a failing one.
@@ -257,7 +262,7 @@ impl RenameDetector {
         epoch: i64,
     ) -> Result<Vec<LedgerRow>, Unavailable> {
         let selector = LedgerSelector { origin: evidence.origin.clone(), epoch, destination: destination.to_owned() };
-        Ok(self.factory.ledger(&selector).await?.unwrap_or_default())
+        ledger_rows(&*self.factory, &selector).await
     }
 
     /// Reads the outbox's evidence of a rename. The candidates for the old name are no longer configured.

@@ -6,6 +6,7 @@
 
 mod detect;
 
+use crate::sink::ledger_rows;
 use litepost::StoreError;
 
 use litepost_core::{Seq, Unavailable};
@@ -46,12 +47,12 @@ pub async fn last_applied(
     successor: &Destination,
 ) -> Result<Option<Seq>, RenameError> {
     let OutboxIdentity { origin, epoch: newest_epoch } =
-        outbox.location().store().read(|snapshot| snapshot.identity())?;
+        outbox.location.store().read(|snapshot| snapshot.identity())?;
 
     let mut last_seq = None;
     for epoch in 1..=newest_epoch {
         let selector = LedgerSelector { origin: origin.clone(), epoch, destination: old_name.to_owned() };
-        for row in successor.factory.ledger(&selector).await?.unwrap_or_default() {
+        for row in ledger_rows(&*successor.factory, &selector).await? {
             // `row.seq` is the lane's watermark, and `row.events` were recorded individually.
             let last_seq_in_row = row.events.iter().map(|(seq, _)| *seq).chain([row.seq]).max();
             last_seq = last_seq.max(last_seq_in_row);
@@ -70,20 +71,18 @@ pub async fn rename(
     dry_run: bool,
 ) -> Result<(), RenameError> {
     let read_outbox = |snapshot: &dyn Snapshot| Ok((snapshot.identity()?, LaneHistory::read(snapshot, &to.name)?));
-    let (OutboxIdentity { origin, epoch }, history) = outbox.location().store().read(read_outbox)?;
+    let (OutboxIdentity { origin, epoch }, history) = outbox.location.store().read(read_outbox)?;
     let old_selector = LedgerSelector { origin, epoch, destination: from.to_owned() };
     let new_selector = LedgerSelector { destination: to.name.to_string(), ..old_selector.clone() };
     let valid_generations = history.splits_that_count();
 
     // An interrupted rename resumes with the ledger.
     let has_begun = operator
-        .admin()
-        .snapshot()?
-        .unfinished_renames()?
+        .read(|snapshot| snapshot.unfinished_renames())?
         .contains(&(from.to_owned(), new_selector.destination.clone()));
     if !has_begun {
         // Also finds an unreachable destination before anything is changed.
-        let rows = to.factory.ledger(&new_selector).await?.unwrap_or_default();
+        let rows = ledger_rows(&*to.factory, &new_selector).await?;
         let has_applied_events = rows.iter().any(|row| {
             // `hash` is that of the last event applied in order, and `events` were applied out of order.
             let is_unused = row.hash.is_empty() && row.events.is_empty();
@@ -101,23 +100,22 @@ pub async fn rename(
         return Ok(());
     }
 
-    to.factory.rename_ledger(&old_selector, &to.name).await?;
-    let remaining_rows = to.factory.ledger(&old_selector).await?;
-    if remaining_rows.as_ref().is_some_and(|rows| !rows.is_empty()) {
-        return Err(RenameError::Ledger(format!("it still has rows for {from}")));
-    }
+    let ledger = to.factory.ledger();
+    if let Some(ledger) = &ledger {
+        ledger.rename(&old_selector, &to.name).await?;
+        if !ledger_rows(&*to.factory, &old_selector).await?.is_empty() {
+            return Err(RenameError::Ledger(format!("it still has rows for {from}")));
+        }
 
-    let has_ledger = remaining_rows.is_some();
-    if has_ledger {
         // If the new name was used before, this tells the moved rows from its earlier owner's in a restored ledger.
         let with_events = false;
-        let moved_ledger = to.factory.whole_ledger(&new_selector, with_events).await?.unwrap_or_default();
+        let moved_ledger = ledger.read(&new_selector, with_events).await?;
         operator.record_moved_rows(&to.name, &moved_ledger.watermarks())?;
     }
 
     // Unless the receiver keeps its state, the outbox forgets which positions it has confirmed. Brokers keep theirs
     // under the destination's first name; see `StateRead::state_name`.
     let is_sql_database = to.kind.statements;
-    let keeps_state = has_ledger || !is_sql_database;
+    let keeps_state = ledger.is_some() || !is_sql_database;
     Ok(operator.finish_rename(from, &to.name, keeps_state)?)
 }

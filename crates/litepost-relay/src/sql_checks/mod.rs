@@ -15,6 +15,8 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use litepost::StoreError;
+use litepost_engine::recovery::Ledger;
+use litepost_engine::sink::SinkCapabilities;
 
 use litepost_core::{Event, OrderingGroup, Outcome, Rejection, RetryHint, Seq, StopReason, Unavailable};
 use litepost_store::earlier;
@@ -25,7 +27,7 @@ use self::parents::ParentTables;
 use self::uncertain::UncertainEvents;
 use crate::inspect::InspectionFinding;
 use crate::rename::RenameDetector;
-use crate::sink::{Batch, Sink, SinkContext, SinkFactory};
+use crate::sink::{Batch, LedgerAccess, LedgerSelector, Sink, SinkContext, SinkFactory};
 use crate::stores::OutboxLocation;
 
 /// A SQL destination's factory, for one outbox file.
@@ -46,8 +48,10 @@ impl SinkFactory for CheckedFactory {
         Some(Arc::clone(&self.inner))
     }
 
-    fn orders_lanes(&self) -> bool {
-        !self.earlier_files.is_empty() || self.inner.orders_lanes()
+    fn capabilities(&self) -> SinkCapabilities {
+        let mut capabilities = self.inner.capabilities();
+        capabilities.orders_lanes |= !self.earlier_files.is_empty();
+        capabilities
     }
 
     /// Connects, and wraps the sink in the checks that read the outbox. Refuses a destination that seems to have been
@@ -79,18 +83,45 @@ impl SinkFactory for CheckedFactory {
         })
     }
 
-    /// The pending events with an expiry that another destination applied before their table moved to this one. They
-    /// must not expire into dead letters, because a replay would apply them again.
+    fn ledger(&self) -> Option<Arc<dyn LedgerAccess>> {
+        Some(Arc::new(CheckedLedger {
+            inner: self.inner.ledger()?,
+            factory: Arc::clone(&self.inner),
+            outbox: self.outbox.clone(),
+            other_filters: self.other_filters.clone(),
+        }))
+    }
+}
+
+/// A destination's ledger, together with what the previous destinations of its tables have applied.
+struct CheckedLedger {
+    inner: Arc<dyn LedgerAccess>,
+    factory: Arc<dyn SinkFactory>,
+    outbox: OutboxLocation,
+    other_filters: Option<Arc<[DestinationFilter]>>,
+}
+
+impl LedgerAccess for CheckedLedger {
+    fn read<'a>(
+        &'a self,
+        selector: &'a LedgerSelector,
+        with_events: bool,
+    ) -> BoxFuture<'a, Result<Ledger, Unavailable>> {
+        self.inner.read(selector, with_events)
+    }
+
+    fn rename<'a>(&'a self, from: &'a LedgerSelector, to: &'a str) -> BoxFuture<'a, Result<(), Unavailable>> {
+        self.inner.rename(from, to)
+    }
+
     fn inherited<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Vec<Seq>, Unavailable>> {
-        Box::pin(
-            MovedTableCheck::new(
-                Arc::clone(&self.inner),
-                self.outbox.clone(),
-                self.other_filters.clone(),
-                context.clone(),
-            )
-            .applied_expiring_events(),
-        )
+        let check = MovedTableCheck::new(
+            Arc::clone(&self.factory),
+            self.outbox.clone(),
+            self.other_filters.clone(),
+            context.clone(),
+        );
+        Box::pin(check.applied_expiring_events())
     }
 }
 
@@ -129,8 +160,7 @@ impl CheckedSink {
             Some((0, rejection)) => vec![Outcome::Rejected(rejection)],
             Some((index, _)) => {
                 let events = batch.events[..index].to_vec();
-                let leading_batch =
-                    Batch { order: batch.order, events, upcoming: Arc::new([]), begin_until: batch.begin_until };
+                let leading_batch = Batch { order: batch.order, events, begin_until: batch.begin_until };
                 self.deliver_unapplied(&leading_batch, &applied_indexes).await
             }
         };
@@ -152,8 +182,7 @@ impl CheckedSink {
         }
 
         let events = unapplied_indexes.iter().map(|&index| batch.events[index].clone()).collect();
-        let unapplied_batch =
-            Batch { order: batch.order, events, upcoming: Arc::new([]), begin_until: batch.begin_until };
+        let unapplied_batch = Batch { order: batch.order, events, begin_until: batch.begin_until };
         let mut sink_outcomes = self.inner.deliver(&unapplied_batch).await.into_iter();
 
         // An applied event counts as delivered, unless an earlier event of its ordering group was not delivered.

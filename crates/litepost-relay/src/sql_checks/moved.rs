@@ -14,7 +14,7 @@ use litepost_store::lanes::DestinationFilter;
 use litepost_store::ledger::LaneHistory;
 use litepost_store::routing::{PredecessorDestination, predecessors, undelivered};
 
-use crate::sink::{LedgerRow, LedgerSelector, SinkContext, SinkFactory};
+use crate::sink::{LedgerRow, LedgerSelector, SinkContext, SinkFactory, ledger_rows};
 use crate::stores::OutboxLocation;
 
 /// Both destinations start at the same time, so the other one's new filter is expected in a moment.
@@ -70,7 +70,7 @@ impl MovedTableCheck {
         context: SinkContext,
     ) -> Self {
         // Without a ledger or statements there is nothing to check. An empty list saves reading the outbox.
-        let has_ledger = factory.remembers();
+        let has_ledger = factory.capabilities().remembers;
         let has_nothing_to_check = !has_ledger || other_filters.is_none();
         let predecessor_ledgers = has_nothing_to_check.then(Vec::new);
         Self { factory, outbox, other_filters: other_filters.unwrap_or_default(), context, predecessor_ledgers }
@@ -273,7 +273,7 @@ async fn read_predecessor_rows(
             epoch,
             destination: predecessor.destination().to_owned(),
         };
-        let mut rows = factory.ledger(&selector).await?.unwrap_or_default();
+        let mut rows = ledger_rows(&*factory, &selector).await?;
 
         // An earlier or later destination may have had the same name.
         rows.retain(|row| predecessor.wrote((epoch, row.generation)));

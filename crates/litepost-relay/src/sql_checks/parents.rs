@@ -78,7 +78,7 @@ fn cursor_if_behind(file: &Path, destination: &str, created_until: Millis) -> Re
     // sqloutbox's queue is read first, because its rows move to the log. 0 means that it is empty.
     let is_importing = litepost::sqloutbox::newest_waiting(&connection::open(file, AccessMode::ReadOnly)?)? > 0;
 
-    let lagging_cursor = OutboxLocation::of(file).store().read(|snapshot| {
+    let lagging_cursor = OutboxLocation::File(file.to_owned()).store().read(|snapshot| {
         let mut cursors = snapshot.cursors()?;
         cursors.retain(|cursor| cursor.destination == destination);
         let is_stopped = cursors.iter().any(|cursor| cursor.state == "stalled")

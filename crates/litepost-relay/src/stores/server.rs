@@ -1,7 +1,7 @@
 //! An outbox in PostgreSQL, and how to connect to it.
 
 use std::cmp::Ordering;
-use std::collections::BTreeMap;
+use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use litepost_engine::inspect::InspectionFinding;
 use litepost_engine::warning::ConnectionWarning;
 use litepost_postgres::{ConnectFn, EnqueueLimit, PostgresStore};
 use litepost_store::StoreError;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio_postgres::Client;
 
 use super::PostgresUrl;
@@ -19,21 +19,18 @@ use super::PostgresUrl;
 /// Shared by the servers that a URL lists.
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A released struct has room only for the name, so its conversion finds the address here.
-static OUTBOXES_BY_NAME: Mutex<BTreeMap<Arc<str>, PostgresOutbox>> = Mutex::new(BTreeMap::new());
-
-/// An outbox in PostgreSQL. Values of one name are equal and share their address, so that a reloaded password applies to
-/// the next connection of each.
+/// An outbox in PostgreSQL. Values of one name are equal.
 #[derive(Clone, Debug)]
 pub struct PostgresOutbox {
     name: Arc<str>,
-    state: Arc<Mutex<ServerOutboxState>>,
+    /// Clones share the outer cell, so that [`Self::share_with`] redirects all of them.
+    state: Arc<Mutex<Arc<Mutex<ServerOutboxState>>>>,
 }
 
 /// What this process knows of an outbox.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct ServerOutboxState {
-    pub(super) url: Option<PostgresUrl>,
+    url: PostgresUrl,
     /// See [`super::OutboxLocation::trouble`].
     pub(crate) last_error: Option<String>,
     /// See [`super::OutboxLocation::is_asleep`].
@@ -41,24 +38,33 @@ pub(crate) struct ServerOutboxState {
 }
 
 impl PostgresOutbox {
-    /// The process-wide handle of the outbox with this name, which is created on first use.
-    pub(super) fn named(name: &str) -> Self {
-        let mut outboxes = OUTBOXES_BY_NAME.lock();
-        let new_outbox = |name: &Arc<str>| Self { name: Arc::clone(name), state: Arc::default() };
-        outboxes.entry(name.into()).or_insert_with_key(new_outbox).clone()
+    pub(super) fn new(url: PostgresUrl) -> Self {
+        let name = url.name().into();
+        let state = Arc::new(Mutex::new(ServerOutboxState { url, last_error: None, is_asleep: false }));
+        Self { name, state: Arc::new(Mutex::new(state)) }
     }
 
-    pub(crate) fn state(&self) -> MutexGuard<'_, ServerOutboxState> {
-        self.state.lock()
+    pub(crate) fn state(&self) -> Arc<Mutex<ServerOutboxState>> {
+        Arc::clone(&self.state.lock())
     }
 
-    pub(super) fn set_url(&self, url: &PostgresUrl) {
-        self.state().url = Some(url.clone());
+    pub(super) fn share_with(&self, other: &Self) {
+        let state = other.state();
+        *self.state.lock() = state;
+    }
+
+    pub(super) fn url(&self) -> PostgresUrl {
+        self.state().lock().url.clone()
+    }
+
+    /// New connections use `url`.
+    pub(super) fn set_url(&self, url: PostgresUrl) {
+        self.state().lock().url = url;
     }
 
     /// The app's `sleep`.
     pub(crate) fn sleep_ms(&self) -> Option<i64> {
-        self.state().url.as_ref()?.sleep_ms
+        self.state().lock().url.sleep_ms
     }
 
     /// The URL without its password and options.
@@ -68,36 +74,25 @@ impl PostgresOutbox {
 
     /// Opens a connection to the outbox's database, whose task runs on the current runtime. The error contains no secret.
     pub fn connect(&self) -> impl Future<Output = Result<Client, String>> + use<> {
-        let address = self.state().url.as_ref().map(|url| Arc::clone(&url.address));
-        async move {
-            let address = address.ok_or("no configuration has this URL as its `database`")?;
-            address.connect(CONNECT_TIMEOUT).await.map_err(|outage| outage.message)
-        }
+        let address = self.url().address;
+        async move { address.connect(CONNECT_TIMEOUT).await.map_err(|outage| outage.message) }
     }
 
     /// Reports missing certificates, and a connection that is in clear text despite its certificates.
     pub async fn inspect_tls(&self) -> Vec<InspectionFinding> {
-        let Some(url) = self.state().url.clone() else { return Vec::new() };
+        let url = self.url();
         let clear_text = url.address.find_clear_text(CONNECT_TIMEOUT).await;
         clear_text.into_iter().chain(url.warnings().iter().flat_map(ConnectionWarning::findings)).collect()
     }
 
-    /// The outbox's store, which connects on demand. If its URL is known, it shares a connection pool.
+    /// The outbox's store, which connects on demand through a shared pool.
     #[must_use]
     pub fn store(&self) -> PostgresStore {
         let outbox = self.clone();
         let connect: ConnectFn = Arc::new(move || outbox.connect().boxed());
 
-        match self.state().url.as_ref().map(|url| &url.pool_key) {
-            Some(pool_key) => PostgresStore::pooled(
-                self.name(),
-                connect,
-                &pool_key.server,
-                pool_key.login,
-                pool_key.search_path.as_deref(),
-            ),
-            None => PostgresStore::new(self.name(), connect),
-        }
+        let pool_key = self.url().pool_key;
+        PostgresStore::pooled(self.name(), connect, &pool_key.server, pool_key.login, pool_key.search_path.as_deref())
     }
 }
 
@@ -120,6 +115,12 @@ impl PartialEq for PostgresOutbox {
 }
 
 impl Eq for PostgresOutbox {}
+
+impl Hash for PostgresOutbox {
+    fn hash<H: Hasher>(&self, hasher: &mut H) {
+        self.name.hash(hasher);
+    }
+}
 
 /// Stores a size limit of the configuration; `None` removes it.
 pub fn set_byte_limit(store: &PostgresStore, limit: ByteLimit, bytes: Option<i64>) -> Result<(), StoreError> {

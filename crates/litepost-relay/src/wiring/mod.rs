@@ -3,24 +3,21 @@
 //! Called by `litepost run` and by programs that embed a relay. Invariant: every key that concerns delivery arrives
 //! here; one that cannot be honoured was refused when the configuration was read.
 
-use std::collections::HashMap;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use litepost::limits::ByteLimit;
 use litepost_core::{BreakerPolicy, LaneAssignment, PipelineConfig, TopicFilter};
-use litepost_engine::extra::ExtraSettings;
+use litepost_engine::settings::DestinationSettings;
 use litepost_replicate::changes::CaptureDeclaration;
 use litepost_store::lanes::DestinationFilter;
 
 use crate::config::{self, Config, DeliveryPolicy, Destination, OutboxFile, StartSetting};
-use crate::relay::{
-    self, DestinationConfig, ExtraOutboxSettings, LiveSettings, RelayConfig, SourceConfig, StoredSettings,
-};
+use crate::relay::{self, DestinationConfig, LiveSettings, OutboxConfig, RelayConfig, SourceConfig, StoredSettings};
 use crate::rename::RenameDetector;
 use crate::sink::SinkFactory;
 use crate::sql_checks::CheckedFactory;
+use crate::stores::OutboxLocation;
 
 impl config::App {
     /// Its `retain_unrouted`; `None` keeps those events for ever.
@@ -38,35 +35,46 @@ impl Config {
         self.relay_for(&|_| true)
     }
 
+    /// As [`Config::relay`], but an omitted setting gets its default, where that leaves the stored value alone. So the outbox's
+    /// `retain_unrouted` is reset, and tables that `changes` does not list are no longer captured.
+    #[must_use]
+    pub fn relay_with_defaults(&self) -> RelayConfig {
+        let applies_defaults = true;
+        self.build_relay(&|_| true, applies_defaults)
+    }
+
     /// [`Config::relay`] for the outboxes that `wanted` selects.
-    #[doc(hidden)]
     #[must_use]
     pub fn relay_for(&self, wanted: &dyn Fn(&OutboxFile) -> bool) -> RelayConfig {
+        let applies_defaults = false;
+        self.build_relay(wanted, applies_defaults)
+    }
+
+    fn build_relay(&self, wanted: &dyn Fn(&OutboxFile) -> bool, applies_defaults: bool) -> RelayConfig {
         let (mut files, mut seen) = (self.files(), std::collections::HashSet::new());
         // A new file may match the patterns of two apps.
-        files.retain(|file| !file.routes.is_empty() && seen.insert(file.path.clone()) && wanted(file));
-        let mut changes = self.changes();
-        let sources = files.iter().map(|file| source(self, file, changes.remove(&file.path))).collect();
-        RelayConfig { sources }
-    }
+        files.retain(|file| !file.routes.is_empty() && seen.insert(file.location.clone()) && wanted(file));
 
-    /// `retain_unrouted` of every outbox file, for [`relay::Relay::unrouted_retention`].
-    #[must_use]
-    pub fn retain_unrouted(&self) -> HashMap<PathBuf, Option<i64>> {
-        let of_app = |app: &config::App| {
-            let keep_ms = app.retain_unrouted_ms();
-            app.files().into_iter().map(move |file| (file.path, keep_ms))
+        let mut declarations = self.changes();
+        let to_source = |file: &OutboxFile| {
+            let changes = file.location.file().and_then(|path| declarations.remove(path));
+            let mut source =
+                source(self, file, changes.filter(|declared| applies_defaults || !declared.tables.is_empty()));
+            if applies_defaults {
+                source.live.stored.keep_ms.get_or_insert(Some(litepost::aside::DEFAULT_RETAIN_UNROUTED_MS));
+            }
+            source
         };
-        self.apps.iter().flat_map(of_app).collect()
+        RelayConfig { sources: files.iter().map(to_source).collect() }
     }
 
-    /// The size limits that this configuration sets, with their outbox files. `None` removes a limit.
+    /// The size limits that this configuration sets, with their outboxes. `None` removes a limit.
     #[must_use]
-    pub fn byte_limits(&self) -> Vec<(PathBuf, ByteLimit, Option<i64>)> {
+    pub fn byte_limits(&self) -> Vec<(OutboxLocation, ByteLimit, Option<i64>)> {
         let mut all = Vec::new();
         for app in &self.apps {
             for (limit, bytes) in stored(app).limits {
-                all.extend(app.files().into_iter().map(|file| (file.path, limit, bytes)));
+                all.extend(app.files().into_iter().map(|file| (file.location, limit, bytes)));
             }
         }
         all
@@ -112,7 +120,7 @@ fn needs_prompt_saves(config: &Config, file: &OutboxFile) -> bool {
 fn source(config: &Config, file: &OutboxFile, changes: Option<CaptureDeclaration>) -> SourceConfig {
     let mut destinations: Vec<_> =
         file.routes.iter().map(|(destination, policy)| one(config, file, destination, policy)).collect();
-    if file.location().file().is_some() && !needs_prompt_saves(config, file) {
+    if file.location.file().is_some() && !needs_prompt_saves(config, file) {
         for DestinationConfig { pipeline, .. } in &mut destinations {
             pipeline.save_after_ms = SHARED_SAVE_MS.0;
             pipeline.save_idle_ms = pipeline.save_idle_ms.max(SHARED_SAVE_MS.1);
@@ -128,20 +136,22 @@ fn source(config: &Config, file: &OutboxFile, changes: Option<CaptureDeclaration
     let live = LiveSettings {
         stored: app.map(stored).unwrap_or_default(),
         recurring: app.map(|app| app.recurring.clone()).unwrap_or_default(),
-        changes: changes.filter(|declared| !declared.tables.is_empty()),
+        changes,
     };
     let (on_copy, sleep_ms) = app.map(|app| (app.on_copy, app.file_sleep_ms)).unwrap_or_default();
-    ExtraOutboxSettings { on_copy, sleep_ms, live }.attach(&mut destinations);
-    SourceConfig {
-        path: file.path.clone(),
+    let outbox = OutboxConfig {
+        location: file.location.clone(),
         may_be_missing: file.table.is_some(),
         durable_reads: file.policy.durable_reads,
         max_pending: file.policy.max_pending,
         unlimited: file.policy.unlimited,
         retention: file.policy.retention(),
         cleanup_every: file.policy.cleanup_every,
-        destinations,
-    }
+        tenant: tenant(config, file),
+        on_copy,
+        sleep_ms,
+    };
+    SourceConfig { outbox, live, destinations }
 }
 
 fn one(config: &Config, file: &OutboxFile, destination: &Destination, policy: &DeliveryPolicy) -> DestinationConfig {
@@ -154,14 +164,13 @@ fn one(config: &Config, file: &OutboxFile, destination: &Destination, policy: &D
     let LaneAssignment { lanes, ordering, priority } = policy.split();
     let mut configured = DestinationConfig {
         name: destination.name.clone(),
-        factory: for_file(config, file, factory(config, file, destination)),
+        factory: factory(config, file, destination),
         pipeline: PipelineConfig {
             ordering,
             priority,
             topics,
             headers: destination.header_filter(),
             statements_only: destination.takes_statements(),
-            names_upcoming: destination.factory.reads_ahead(),
             retry: policy.retry,
             on_dead: policy.on_dead,
             concurrency: policy.concurrency,
@@ -180,7 +189,12 @@ fn one(config: &Config, file: &OutboxFile, destination: &Destination, policy: &D
         lease_ms: policy.lease_ms,
         pace: Some(pace(policy.pace)),
         rate_limit: policy.rate_limit,
-        settings: Some(destination.settings),
+        fingerprint: Some(destination.fingerprint),
+        settings: Arc::new(DestinationSettings {
+            tenant: tenant(config, file),
+            is_table: file.table.is_some(),
+            ..destination.settings.clone()
+        }),
     };
     if destination.kind.name == "python" || (file.table.is_some() && destination.takes_statements()) {
         configured.pipeline.breaker = BreakerPolicy { cap_ms: SQLOUTBOX_PROBE_MS, ..BreakerPolicy::default() };
@@ -206,13 +220,10 @@ fn topics(file: &OutboxFile, destination: &Destination) -> TopicFilter {
     file.table.as_ref().map_or_else(|| destination.filter(), |table| TopicFilter::exact([table]))
 }
 
-/// Tells the factory whether its file is a tenant's or a table's.
-fn for_file(config: &Config, file: &OutboxFile, inner: Arc<dyn SinkFactory>) -> Arc<dyn SinkFactory> {
-    match config.apps.iter().find(|app| app.name == file.app).and_then(|app| app.pattern.as_ref()) {
-        Some(pattern) => ExtraSettings::attach(inner, |extra| extra.tenant = Some(pattern.name_of(&file.path).into())),
-        None if file.table.is_some() => ExtraSettings::attach(inner, |extra| extra.is_table = true),
-        None => inner,
-    }
+/// The file's name among those of its pattern.
+fn tenant(config: &Config, file: &OutboxFile) -> Option<Arc<str>> {
+    let pattern = config.apps.iter().find(|app| app.name == file.app)?.pattern.as_ref()?;
+    Some(pattern.name_of(file.location.file()?).into())
 }
 
 fn factory(config: &Config, file: &OutboxFile, destination: &Destination) -> Arc<dyn SinkFactory> {
@@ -232,13 +243,16 @@ fn factory(config: &Config, file: &OutboxFile, destination: &Destination) -> Arc
     let others = destination.takes_statements().then_some(others);
     let rank = destination.tables.iter().position(|table| file.table.as_ref() == Some(&table.name));
     // A writer's host keeps the order of the tables itself.
-    let earlier = &destination.tables[..rank.filter(|_| !inner.orders_lanes()).unwrap_or(0)];
+    let earlier = &destination.tables[..rank.filter(|_| !inner.capabilities().orders_lanes).unwrap_or(0)];
     Arc::new(CheckedFactory {
         inner,
-        outbox: file.location(),
+        outbox: file.location.clone(),
         rename_detector: RenameDetector::new(config, file, destination),
         other_filters: others,
-        earlier_files: earlier.iter().map(|table| file.path.with_file_name(format!("{}.db", table.name))).collect(),
+        earlier_files: earlier
+            .iter()
+            .filter_map(|table| Some(file.location.file()?.with_file_name(format!("{}.db", table.name))))
+            .collect(),
         drops_bad_rows: rank.is_some_and(|rank| destination.tables[rank].allows_outbox_seq()),
     })
 }

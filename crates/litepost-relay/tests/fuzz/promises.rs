@@ -35,7 +35,12 @@ pub(crate) fn load(folder: &Path, text: &[u8]) {
                 if purpose == LoadPurpose::Deliver {
                     let _ = config.relay();
                 }
-                assert!(files.iter().all(|file| file.path.starts_with(folder) || file.path.is_absolute()));
+                assert!(
+                    files
+                        .iter()
+                        .filter_map(|file| file.location.file())
+                        .all(|path| path.starts_with(folder) || path.is_absolute())
+                );
                 (config.source, config.warnings)
             }
             Err(ConfigError::Invalid { source_file, problems }) => {

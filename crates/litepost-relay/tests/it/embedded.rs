@@ -48,7 +48,7 @@ async fn the_settings_of_the_outbox_apply_at_the_start_and_after_a_reload() {
 async fn a_replaced_factory_keeps_the_ordering_and_is_replaced_by_a_reload() {
     let mut desk = Desk::new();
     let config = replaced(&desk, "", "old.jsonl");
-    assert!(config.sources[0].destinations[0].factory.extra_settings().is_keyed);
+    assert!(config.sources[0].destinations[0].settings.is_keyed);
     let mut relay = Relay::new(config);
     let (reloader, stop) = (relay.reloader(), CancellationToken::new());
     let running = tokio::spawn(relay.run(stop.clone().cancelled_owned()));

@@ -2,14 +2,13 @@
 //! statement is applied once, or as often as an operator has asked for, and those of a key in order.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 
 use litepost::lanes::FormerAssignment;
 use litepost_core::pipeline::DeliveryOrder;
-use litepost_core::{Event, EventRef, Lane, LogChunk, Ordering, Outcome, Seq, UnavailableKind};
+use litepost_core::{Event, EventRef, Lane, LogChunk, Outcome, Seq, UnavailableKind};
 use litepost_relay::config::{Config, LoadPurpose};
-use litepost_relay::sink::{Batch, LogPeek, SinkContext};
+use litepost_relay::sink::{Batch, SinkContext};
 use litepost_store::operations::RewindTo;
 use rusqlite::Connection;
 
@@ -265,22 +264,13 @@ async fn a_rewound_ledger_applies_again_what_was_asked_for_and_nothing_else() {
 /// A lane of a split, as a relay opens it.
 pub(crate) fn context(generation: i64, lane: Lane, token: i64, former: &[FormerAssignment]) -> SinkContext {
     SinkContext {
-        destination: "shop.copy".into(),
         origin: "o".into(),
         epoch: 1,
         lane,
         generation,
         former: former.into(),
-        settled_by_all: 0,
-        slot: 0,
-        ordering: Ordering::Key,
         token,
-        deadline: Duration::from_secs(10),
-        batch_events: 500,
-        topics: Vec::new(),
-        acked: 0,
-        confirmed: 0,
-        log: LogPeek::default(),
+        ..SinkContext::for_check("shop.copy".into(), Duration::from_secs(10))
     }
 }
 
@@ -293,7 +283,7 @@ pub(crate) fn batch(seqs: std::ops::RangeInclusive<i64>) -> Batch {
     };
     let chunk = LogChunk::new(seqs.map(event).collect());
     let events = (0..chunk.events().len()).filter_map(|at| EventRef::new(&chunk, at)).collect();
-    Batch { order: DeliveryOrder::InOrder, events, upcoming: Arc::default(), begin_until: None }
+    Batch { order: DeliveryOrder::InOrder, events, begin_until: None }
 }
 
 /// A relay that is still connected under the split of before, or that connects late, when a new one has begun.

@@ -7,6 +7,7 @@ use litepost::lanes::FormerAssignment;
 use litepost_core::pipeline::DeliveryOrder;
 use litepost_core::{EventRef, Lane, LogChunk, Outcome, Seq, Unavailable, UnavailableKind};
 use litepost_relay::config::{Config, LoadPurpose};
+use litepost_relay::sink::ledger_rows;
 use litepost_relay::sink::{Batch, LedgerSelector, LogPeek, Sink, SinkContext, SinkFactory};
 use litepost_relay::sinks::ledger_ddl;
 
@@ -52,7 +53,7 @@ async fn connect(factory: &Arc<dyn SinkFactory>, context: &SinkContext) -> Resul
 
 /// Delivers one event, which may be another than the one that was applied.
 async fn deliver(sink: &mut Box<dyn Sink>, order: DeliveryOrder, seq: i64, same: bool) -> Outcome {
-    let one = Batch { order, events: vec![event(seq, same)], upcoming: Arc::default(), begin_until: None };
+    let one = Batch { order, events: vec![event(seq, same)], begin_until: None };
     sink.deliver(&one).await.remove(0)
 }
 
@@ -120,18 +121,18 @@ async fn an_event_is_passed_over_only_if_it_is_the_one_that_was_applied() {
 async fn each_lane_of_a_ledger_is_shown_with_what_it_remembers_itself() {
     for (target, factory) in targets() {
         let who = LedgerSelector { origin: "o".into(), epoch: 1, destination: "shop.copy".into() };
-        assert_eq!(factory.ledger(&who).await.unwrap(), Some(Vec::new()), "{}: there is none yet", target.kind());
+        assert_eq!(ledger_rows(&*factory, &who).await.unwrap(), [], "{}: there is none yet", target.kind());
         // As a crash between the two leaves it on a server.
         let (first_table, _) = ledger_ddl(target.kind()).unwrap().0.split_once(';').unwrap();
         target.sql(first_table);
-        let found = factory.ledger(&who).await;
-        assert!(matches!(&found, Ok(Some(lanes)) if lanes.is_empty()), "{}: {found:?}", target.kind());
+        let found = ledger_rows(&*factory, &who).await;
+        assert!(matches!(&found, Ok(lanes) if lanes.is_empty()), "{}: {found:?}", target.kind());
         for (index, seq) in [(0, 5), (1, 6)] {
             let lane = context(0, Lane { index, count: 2 }, 1, &[]);
             let mut sink = connect(&factory, &lane).await.unwrap();
             assert_eq!(deliver(&mut sink, DeliveryOrder::OutOfOrder, seq, true).await, Outcome::Delivered);
         }
-        let mut lanes = factory.ledger(&who).await.unwrap().unwrap();
+        let mut lanes = ledger_rows(&*factory, &who).await.unwrap();
         lanes.sort_by_key(|lane| lane.lane);
         let remembered: Vec<(u32, Vec<i64>)> =
             lanes.iter().map(|lane| (lane.lane, lane.events.iter().map(|event| event.0).collect())).collect();
@@ -163,7 +164,7 @@ async fn a_server_whose_ledger_cannot_be_read_is_not_taken_for_one_without() {
         let unreadable = said(keys).await;
         assert!(unreadable.contains("rejected a ledger statement"), "{keys}: {unreadable}");
     }
-    assert!(factory(&target, "").ledger(&who).await.is_err());
+    assert!(ledger_rows(&*factory(&target, ""), &who).await.is_err());
     assert_eq!(target.rows("SELECT count(*) FROM sqlite_master"), objects, "nothing was made");
 }
 

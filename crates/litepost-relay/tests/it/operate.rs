@@ -14,7 +14,6 @@ use litepost_relay::relay::DrainOutcome;
 use litepost_store::dead::DeadFilter;
 use litepost_store::operations::{AuditAttribution, NewBody, OperationScope, Operator, RewindTo};
 use rusqlite::Connection;
-use rusqlite::types::Value;
 
 use crate::desk::{Desk, only};
 

@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex};
 use futures_util::future::BoxFuture;
 use litepost_core::pipeline::DeliveryOrder;
 use litepost_core::{AppliedEvents, Outcome, Unavailable};
+use litepost_engine::sink::SinkCapabilities;
 use litepost_relay::config::{Config, LoadPurpose};
 use litepost_relay::relay::Relay;
 use litepost_relay::sink::{Batch, Sink, SinkContext, SinkFactory};
@@ -29,8 +30,8 @@ impl SinkFactory for Fragile {
         Box::pin(async { Ok(Box::new(self.clone()) as Box<dyn Sink>) })
     }
 
-    fn needs_watermark(&self) -> bool {
-        self.has_ledger
+    fn capabilities(&self) -> SinkCapabilities {
+        SinkCapabilities { needs_watermark: self.has_ledger, ..SinkCapabilities::default() }
     }
 }
 

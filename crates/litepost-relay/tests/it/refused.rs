@@ -1,7 +1,5 @@
 //! One event of a batch is refused: what the destination says of the others, and what it takes afterwards.
 
-use std::sync::Arc;
-
 use litepost_core::pipeline::DeliveryOrder;
 use litepost_core::{Event, EventRef, Lane, LogChunk, Outcome, Seq};
 use litepost_relay::sink::Batch;
@@ -23,7 +21,7 @@ fn batch(order: DeliveryOrder, events: &[(i64, &str)]) -> Batch {
     };
     let chunk = LogChunk::new(events.iter().zip(1..).map(event).collect());
     let events = (0..events.len()).filter_map(|at| EventRef::new(&chunk, at)).collect();
-    Batch { order, events, upcoming: Arc::default(), begin_until: None }
+    Batch { order, events, begin_until: None }
 }
 
 #[tokio::test(flavor = "multi_thread")]

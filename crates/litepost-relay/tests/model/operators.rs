@@ -264,7 +264,7 @@ pub(crate) fn prune(world: &World<'_>) {
     if world.layout.with(Presence::Configured).is_empty() {
         return;
     }
-    let (keep, mut lanes) = (world.config().relay().sources[0].retention, world.store.lanes().unwrap());
+    let (keep, mut lanes) = (world.config().relay().sources[0].outbox.retention, world.store.lanes().unwrap());
     while lanes.write_receipts(86_400_000, clock::wall(), 1_000).unwrap() > 0 {}
     while lanes.tend_aside(20, clock::wall()).unwrap().more {}
     while lanes.prune_some(keep, clock::wall()).unwrap().rows > 0 {}

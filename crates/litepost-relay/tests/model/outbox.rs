@@ -1,6 +1,6 @@
 //! The application's side of an outbox, in SQLite or in PostgreSQL.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
@@ -37,16 +37,13 @@ enum Client {
 pub(crate) struct Outbox {
     /// The value of `database` in the configuration.
     pub(crate) database: String,
-    /// Its name for [`stores::OutboxLocation::of`].
-    pub(crate) name: PathBuf,
+    pub(crate) location: stores::OutboxLocation,
     client: Client,
 }
 
 #[cfg(feature = "postgres")]
-fn on_server(name: &Path) -> stores::PostgresOutbox {
-    let stores::OutboxLocation::Postgres(outbox) = stores::OutboxLocation::of(name) else {
-        panic!("not a server's outbox")
-    };
+fn on_server(location: &stores::OutboxLocation) -> &stores::PostgresOutbox {
+    let stores::OutboxLocation::Postgres(outbox) = location else { panic!("not a server's outbox") };
     outbox
 }
 
@@ -57,7 +54,11 @@ impl Outbox {
         connection.busy_timeout(Duration::from_secs(60)).unwrap();
         let schema = if format_1 { litepost_testkit::FORMAT_1.to_owned() } else { litepost::schema::ddl() };
         connection.execute_batch(&format!("PRAGMA journal_mode = WAL; BEGIN; {schema}; COMMIT")).unwrap();
-        Self { database: "shop.db".into(), name, client: Client::Sqlite(connection) }
+        Self {
+            database: "shop.db".into(),
+            location: stores::OutboxLocation::File(name),
+            client: Client::Sqlite(connection),
+        }
     }
 
     /// An outbox in a new schema of the server.
@@ -67,9 +68,9 @@ impl Outbox {
         let role = format!("shop{}", SCHEMAS.fetch_add(1, Ordering::Relaxed));
         server.psql(&format!("CREATE ROLE {role} LOGIN; CREATE SCHEMA AUTHORIZATION {role}"));
         let database = format!("postgres://{role}@127.0.0.1:{}/postgres", server.port());
-        let name = stores::PostgresUrl::parse(&database, Path::new(".")).unwrap().unwrap().register().name().to_owned();
-        let client = runtime.block_on(on_server(&name).connect()).unwrap();
-        let outbox = Self { database, name, client: Client::Postgres(runtime, client) };
+        let location = stores::PostgresUrl::parse(&database, Path::new(".")).unwrap().unwrap().location();
+        let client = runtime.block_on(on_server(&location).connect()).unwrap();
+        let outbox = Self { database, location, client: Client::Postgres(runtime, client) };
         let schema = litepost_postgres::schema::ddl();
         outbox.execute(if format_1 { schema.split_once("\n-- Migration 2:").unwrap().0 } else { &schema });
         outbox
@@ -87,7 +88,7 @@ impl Outbox {
         match &mut self.client {
             Client::Sqlite(connection) => drop(litepost::schema::migrate(connection).unwrap()),
             #[cfg(feature = "postgres")]
-            Client::Postgres(..) => drop(on_server(&self.name).store().migrate().unwrap()),
+            Client::Postgres(..) => drop(on_server(&self.location).store().migrate().unwrap()),
         }
     }
 
@@ -128,12 +129,16 @@ impl Outbox {
         match &self.client {
             Client::Sqlite(connection) => {
                 connection
-                    .backup(rusqlite::MAIN_DB, self.name.with_extension("standby"), None::<fn(Progress)>)
+                    .backup(
+                        rusqlite::MAIN_DB,
+                        self.location.file().unwrap().with_extension("standby"),
+                        None::<fn(Progress)>,
+                    )
                     .unwrap();
             }
             #[cfg(feature = "postgres")]
             Client::Postgres(..) => {
-                on_server(&self.name).store().sequence_all().unwrap();
+                on_server(&self.location).store().sequence_all().unwrap();
                 self.for_each_table("CREATE TEMP TABLE standby_%1$s AS TABLE %1$s");
             }
         }
@@ -144,7 +149,11 @@ impl Outbox {
         match &mut self.client {
             Client::Sqlite(connection) => {
                 connection
-                    .restore(rusqlite::MAIN_DB, self.name.with_extension("standby"), None::<fn(Progress)>)
+                    .restore(
+                        rusqlite::MAIN_DB,
+                        self.location.file().unwrap().with_extension("standby"),
+                        None::<fn(Progress)>,
+                    )
                     .unwrap();
             }
             #[cfg(feature = "postgres")]

@@ -8,6 +8,8 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use litepost_core::{AppliedEvents, Ordering, OrderingGroup, Outcome, Rejection, Seq, Unavailable, UnavailableKind};
 use litepost_engine::sink::PerEventSettings;
+use litepost_engine::sink::SinkCapabilities;
+use litepost_relay::relay::DestinationConfig;
 use litepost_relay::sink::{Batch, Sink, SinkContext, SinkFactory};
 use rusqlite::Connection;
 
@@ -108,9 +110,14 @@ impl Places {
         lost.split_off(self.received(place(slot)).len())
     }
 
-    /// The connections of a destination. A SQL destination keeps its `configured` ones, behind the faults.
-    pub(crate) fn factory(&self, slot: usize, configured: Arc<dyn SinkFactory>) -> Arc<dyn SinkFactory> {
-        Arc::new(Factory { state: Arc::clone(self.shared(slot)), slot, configured })
+    /// The connections of a destination. A SQL destination keeps its configured ones, behind the faults.
+    pub(crate) fn factory(&self, slot: usize, destination: &DestinationConfig) -> Arc<dyn SinkFactory> {
+        Arc::new(Factory {
+            state: Arc::clone(self.shared(slot)),
+            slot,
+            configured: Arc::clone(&destination.factory),
+            is_keyed: destination.settings.is_keyed,
+        })
     }
 }
 
@@ -118,6 +125,7 @@ struct Factory {
     state: Shared,
     slot: usize,
     configured: Arc<dyn SinkFactory>,
+    is_keyed: bool,
 }
 
 fn outage() -> Unavailable {
@@ -129,12 +137,9 @@ impl SinkFactory for Factory {
         is_sql(self.slot).then(|| Arc::clone(&self.configured))
     }
 
-    fn per_event(&self) -> Option<PerEventSettings> {
-        matches!(self.slot, 1 | 2).then_some(PerEventSettings { parallel: 3, limits_time: false })
-    }
-
-    fn extra_settings(&self) -> litepost_engine::extra::ExtraSettings {
-        self.configured.extra_settings()
+    fn capabilities(&self) -> SinkCapabilities {
+        let per_event = matches!(self.slot, 1 | 2).then_some(PerEventSettings { parallel: 3, limits_time: false });
+        SinkCapabilities { per_event, ..self.wrapped_factory().map(|real| real.capabilities()).unwrap_or_default() }
     }
 
     fn connect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Box<dyn Sink>, Unavailable>> {
@@ -150,7 +155,7 @@ impl SinkFactory for Factory {
                 state: Arc::clone(&self.state),
                 real,
                 ordering: context.ordering,
-                is_keyed: self.extra_settings().is_keyed,
+                is_keyed: self.is_keyed,
             }) as Box<dyn Sink>)
         })
     }

@@ -7,7 +7,6 @@ use std::time::Duration;
 use litepost_core::{BreakerPolicy, RetryPolicy};
 use litepost_relay::config::{Config, LoadPurpose};
 use litepost_relay::relay::{DrainOutcome, Relay, RelayConfig, RunReport};
-use litepost_relay::stores;
 use litepost_store::operations::{AuditAttribution, Operator};
 use litepost_store::{Snapshot, Store, StoreError, StoreReader, clock};
 use tempfile::TempDir;
@@ -40,7 +39,7 @@ pub(crate) struct World<'a> {
 
 impl<'a> World<'a> {
     pub(crate) fn new(plan: &'a Plan, folder: TempDir, outbox: Outbox) -> Self {
-        let store = stores::OutboxLocation::of(&outbox.name).store();
+        let store = outbox.location.store();
         Self {
             relays: Vec::new(),
             plan,
@@ -204,8 +203,7 @@ impl<'a> World<'a> {
         let mut config = self.config().relay();
         let max_attempts = (self.plan.on_reject != OnReject::Retry).then_some(1);
         for destination in &mut config.sources[0].destinations {
-            destination.factory =
-                self.places.factory(self.layout.slot_of(&destination.name), destination.factory.clone());
+            destination.factory = self.places.factory(self.layout.slot_of(&destination.name), destination);
             destination.pace = None;
             let pipeline = &mut destination.pipeline;
             pipeline.retry = RetryPolicy { first_ms: 30, cap_ms: 30, max_attempts, ..RetryPolicy::default() };

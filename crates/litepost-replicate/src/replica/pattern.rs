@@ -10,6 +10,7 @@ use futures_util::future::BoxFuture;
 use litepost::location::PathPattern;
 use litepost_core::{Unavailable, UnavailableKind};
 use litepost_engine::inspect::InspectionFinding;
+use litepost_engine::sink::SinkCapabilities;
 use litepost_engine::sink::{Sink, SinkContext, SinkFactory};
 use parking_lot::Mutex;
 
@@ -67,7 +68,7 @@ impl SinkFactory for PatternFactory {
         Box::pin(async move {
             let unmatched_error =
                 || Unavailable::new(UnavailableKind::Denied, "the replica's pattern does not match this file");
-            self.cached_factory_for(context.tenant().ok_or_else(unmatched_error)?).connect(context).await
+            self.cached_factory_for(context.tenant.as_ref().ok_or_else(unmatched_error)?).connect(context).await
         })
     }
 
@@ -81,11 +82,7 @@ impl SinkFactory for PatternFactory {
         })
     }
 
-    fn needs_watermark(&self) -> bool {
-        true
-    }
-
-    fn is_long_running(&self) -> bool {
-        true
+    fn capabilities(&self) -> SinkCapabilities {
+        SinkCapabilities { needs_watermark: true, is_long_running: true, ..SinkCapabilities::default() }
     }
 }

@@ -10,6 +10,7 @@ use futures_util::future::BoxFuture;
 use litepost_core::{Millis, Outcome, StopReason, Unavailable, UnavailableKind};
 use litepost_engine::inspect::InspectionFinding;
 use litepost_engine::log_scope::in_current_span;
+use litepost_engine::sink::SinkCapabilities;
 use litepost_engine::sink::{Batch, Sink, SinkContext, SinkFactory};
 use litepost_store::clock;
 use litepost_store::text::quoted;
@@ -99,12 +100,8 @@ impl SinkFactory for Factory {
         })
     }
 
-    fn needs_watermark(&self) -> bool {
-        true
-    }
-
-    fn is_long_running(&self) -> bool {
-        true
+    fn capabilities(&self) -> SinkCapabilities {
+        SinkCapabilities { needs_watermark: true, is_long_running: true, ..SinkCapabilities::default() }
     }
 }
 

@@ -12,7 +12,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use litepost_core::{Event, EventRef, Payload, Rejection};
-use litepost_engine::extra::ExtraSettings;
 use litepost_engine::transform::EventTransform;
 use rusqlite::types::ValueRef;
 
@@ -20,20 +19,14 @@ pub(crate) use self::evaluator::ExpressionEvaluator;
 pub use self::query::EventExpression;
 use crate::sink::SinkFactory;
 
-/// Makes the relay apply `condition` and `body` to the events for `factory`.
-pub fn attach(
+/// The `where` and `body` of the destination whose sinks `factory` makes.
+pub fn transform(
     factory: Arc<dyn SinkFactory>,
     destination: Arc<str>,
     condition: Option<EventExpression>,
     body: Option<EventExpression>,
-) -> Arc<dyn SinkFactory> {
-    let transform = ExpressionTransform {
-        evaluator: ExpressionEvaluator::new(destination),
-        factory: Arc::clone(&factory),
-        condition,
-        body,
-    };
-    ExtraSettings::attach(factory, |extra| extra.transform = Some(Arc::new(transform)))
+) -> Arc<dyn EventTransform> {
+    Arc::new(ExpressionTransform { evaluator: ExpressionEvaluator::new(destination), factory, condition, body })
 }
 
 /// Runs `evaluate`, on another thread if it `may_block`.

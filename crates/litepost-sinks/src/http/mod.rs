@@ -29,6 +29,7 @@ use litepost_connect::mask::{HIDDEN, SecretMasks};
 use litepost_connect::{defaults, settings};
 use litepost_core::{Event, EventRef, Rejection, Unavailable, UnavailableKind};
 use litepost_engine::sink::PerEventSettings;
+use litepost_engine::sink::SinkCapabilities;
 use parking_lot::Mutex;
 use reqwest::header::{AUTHORIZATION, HeaderName, HeaderValue};
 use reqwest::{Certificate, Client, ClientBuilder};
@@ -381,11 +382,12 @@ impl SinkFactory for Factory {
             .is_ok_and(|route| route.methods.method_for(event).is_ok_and(method::has_body))
     }
 
-    fn per_event(&self) -> Option<PerEventSettings> {
-        self.endpoint
-            .batch
-            .is_none()
-            .then_some(PerEventSettings { parallel: self.endpoint.parallel, limits_time: false })
+    fn capabilities(&self) -> SinkCapabilities {
+        let per_event = PerEventSettings { parallel: self.endpoint.parallel, limits_time: false };
+        SinkCapabilities {
+            per_event: self.endpoint.batch.is_none().then_some(per_event),
+            ..SinkCapabilities::default()
+        }
     }
 
     fn connect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Box<dyn Sink>, Unavailable>> {
@@ -396,7 +398,7 @@ impl SinkFactory for Factory {
             let timeout_alone = endpoint.timeout.map_or(limit, |timeout| timeout.min(limit));
             // One request must not take the answers of the others with it: beside others it ends before the delivery does.
             let timeout = timeout_alone.min(context.deadline * 3 / 4);
-            let client = self.client.get(endpoint, context.sharing().is_some_and(|sharing| !sharing.sleeps))?;
+            let client = self.client.get(endpoint, context.sharing.is_some_and(|sharing| !sharing.sleeps))?;
             let mapping = request::mapping(endpoint, &context.origin);
             let limited = endpoint.limits.parallel.is_some() || endpoint.limits.per_second.is_some();
             Ok(Box::new(HttpSink {

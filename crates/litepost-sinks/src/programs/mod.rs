@@ -23,7 +23,7 @@ use futures_util::future::BoxFuture;
 use litepost_connect::hidden::Redacted;
 use litepost_connect::settings;
 use litepost_core::{EventRef, Outcome, Rejection, Unavailable, UnavailableKind};
-use litepost_engine::extra::{self, ExtraSettings};
+use litepost_engine::sink::{ProgramKind, SinkCapabilities};
 use secrecy::{ExposeSecret as _, SecretString};
 use serde::Deserialize;
 
@@ -114,11 +114,14 @@ fn build_exec(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfi
         options: Redacted::new(options),
         statements: false,
     };
-    let factory = Arc::new(Factory { launch: Arc::new(launch) });
-    Ok(ExtraSettings::attach(factory, |settings| settings.program = Some(extra::ProgramKind::Exec)))
+    Ok(Arc::new(Factory { launch: Arc::new(launch) }))
 }
 
 impl SinkFactory for Factory {
+    fn capabilities(&self) -> SinkCapabilities {
+        SinkCapabilities { program: Some(ProgramKind::Exec), ..SinkCapabilities::default() }
+    }
+
     fn preview(&self, event: &EventRef, origin: &Arc<str>) -> Result<DeliveryPreview, Rejection> {
         Ok(encode::preview(event, Format::Json, origin))
     }

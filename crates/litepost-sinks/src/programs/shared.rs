@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
 use litepost_core::{EventRef, Ordering, Outcome, Unavailable, UnavailableKind};
+use litepost_engine::sink::SinkCapabilities;
 use litepost_engine::table_gate::TableGate;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
@@ -93,7 +94,7 @@ impl SinkFactory for SharedProgram {
             let sink = SharedProgramSink {
                 request_sender: self.request_sender(context),
                 origin: self.origin(context),
-                table_gate: context.table_gate(),
+                table_gate: context.table_gate.clone(),
             };
 
             // A request without events only starts the program.
@@ -102,9 +103,9 @@ impl SinkFactory for SharedProgram {
         })
     }
 
-    /// The host sends the tables of a `db_dir` in their configured order.
-    fn orders_lanes(&self) -> bool {
-        true
+    fn capabilities(&self) -> SinkCapabilities {
+        // The host sends the tables of a `db_dir` in their configured order.
+        SinkCapabilities { orders_lanes: true, ..SinkCapabilities::default() }
     }
 }
 

@@ -268,7 +268,6 @@ where
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
     use std::sync::Mutex;
     use std::sync::atomic::AtomicUsize;
 
@@ -286,7 +285,7 @@ mod tests {
         });
         let chunk = LogChunk::new(events.collect());
         let events = (0..keys.len()).filter_map(|at| EventRef::new(&chunk, at)).collect();
-        Batch { order: DeliveryOrder::InOrder, events, upcoming: Arc::default(), begin_until: None }
+        Batch { order: DeliveryOrder::InOrder, events, begin_until: None }
     }
 
     /// Which events were begun, in which order, and what became of each. Both ways must agree on what becomes of them.

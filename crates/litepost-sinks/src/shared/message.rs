@@ -180,7 +180,7 @@ pub(crate) struct BrokerMessage<'a> {
 /// may send the same event.
 #[cfg(any(feature = "nats", feature = "aws"))]
 pub(crate) fn sender(context: &crate::sink::SinkContext) -> String {
-    format!("{}@{}", context.state_name(), context.origin)
+    format!("{}@{}", context.state_name, context.origin)
 }
 
 /// The header that names the content coding of a body.

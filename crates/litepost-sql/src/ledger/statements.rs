@@ -118,7 +118,7 @@ impl<'a> LedgerStatements<'a> {
     /// events from that time are pending.
     pub fn read_first_origin(&self) -> Result<Option<LedgerStatement>, Unavailable> {
         let settled_seq = self.context.acked;
-        let first_origin = self.context.lineage().first_origin.as_ref();
+        let first_origin = self.context.lineage.first_origin.as_ref();
         let pending_origin = first_origin.filter(|(_, final_state)| final_state.head > settled_seq);
         let selector = pending_origin.map(|(origin, _)| LedgerSelector {
             origin: origin.clone(),
@@ -166,7 +166,7 @@ impl<'a> LedgerStatements<'a> {
     /// Makes the relays that still deliver in an earlier epoch connect again. After a failover, it stops them.
     pub fn fence_earlier_epochs(&self) -> Result<LedgerStatement, Unavailable> {
         let earlier_epochs = "origin = ?1 AND epoch < ?2 AND destination = ?3";
-        if self.context.lineage().failed_over_in(self.context.epoch - 1) {
+        if self.context.lineage.failed_over_in(self.context.epoch - 1) {
             let raise_tokens = format!("UPDATE litepost_ledger SET token = ?4 WHERE {earlier_epochs} AND token < ?4");
             return self.build_with_key(&raise_tokens, DESTINATION_KEY_LEN, [self.context.token]);
         }

@@ -2,8 +2,6 @@
 //!
 //! Invariant: text of unknown length is shortened before it reaches a page.
 
-use std::borrow::Cow;
-
 use litepost_store::browse::EventPreview;
 use litepost_store::clock::wall;
 use litepost_store::health::Severity;

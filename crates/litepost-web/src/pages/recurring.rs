@@ -34,11 +34,9 @@ pub(super) async fn render_section(admin: &AdminState) -> Markup {
     for (file_index, outbox) in admin.shown.sources().iter().enumerate() {
         match render_outbox_rows(admin, file_index).await {
             Ok(outbox_rows) => rows.extend(outbox_rows),
-            Err(error) => errors.push(format!(
-                "The recurring events of {} cannot be read: {}",
-                outbox.path.display(),
-                error.message
-            )),
+            Err(error) => {
+                errors.push(format!("The recurring events of {} cannot be read: {}", outbox.location, error.message))
+            }
         }
     }
 

@@ -34,7 +34,7 @@ impl<'a> DestinationCalls<'a> {
         outbox: &OutboxStatus,
         status: &DestinationStatus,
     ) -> Option<Self> {
-        let lists_calls = outbox.details.calling.iter().any(|name| **name == status.destination);
+        let lists_calls = outbox.calling.iter().any(|name| **name == status.destination);
         lists_calls.then(|| Self {
             file_index,
             calls: running.calls_to(file_index, &status.destination).collect(),

@@ -145,7 +145,7 @@ pub(super) async fn blocked_table(
         let group_label = match (event.blocks.as_str(), &event.key) {
             ("event", None) => "no key".to_owned(),
             ("topic", _) | (_, None) => format!("topic {}", clip(&event.topic)),
-            (_, Some(key)) => clip(key).into_owned(),
+            (_, Some(key)) => clip(key),
         };
         BLOCKED_TABLE.cells([
             html! {

@@ -5,10 +5,11 @@
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, LazyLock, OnceLock};
+use std::sync::{LazyLock, OnceLock};
 use std::time::Duration;
 
 use litepost::{NewEvent, Outbox};
+use litepost_relay::stores::OutboxLocation;
 use litepost_web::{AccessToken, AdminListener, AdminState, ConfigView, MetricsRecorder, ServedOutbox};
 
 /// One recorder per process.
@@ -46,10 +47,8 @@ pub(crate) fn admin(path: PathBuf, token: Option<AccessToken>, freshness_ms: i64
     AdminState {
         shown: ConfigView::new(
             vec![ServedOutbox {
-                path,
                 destinations: vec!["shop.hook".into()],
-                routing: Arc::new([]),
-                freshness_ms: Arc::new([]),
+                ..ServedOutbox::at(OutboxLocation::File(path))
             }],
             "type = \"http\"",
         ),

@@ -15,6 +15,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use beside::{admin, outbox};
+use litepost_relay::stores::OutboxLocation;
 use litepost_web::{AccessToken, AdminListener, AdminState, ServedOutbox};
 use reqwest::StatusCode;
 
@@ -112,10 +113,9 @@ async fn ready_means_that_delivery_moves() {
     for (all, own, status) in [(-1, 3_600_000, StatusCode::OK), (3_600_000, -1, StatusCode::SERVICE_UNAVAILABLE)] {
         let admin = admin(path.clone(), None, all);
         let source = |path: &Path| ServedOutbox {
-            path: path.into(),
             destinations: vec!["shop.hook".into()],
-            routing: Arc::new([]),
             freshness_ms: Arc::new([("shop.hook".into(), own), ("shop.other".into(), all)]),
+            ..ServedOutbox::at(OutboxLocation::File(path.into()))
         };
         admin.shown.replace(vec![source(&path)], "");
         assert_eq!(get(&format!("{}/ready", served(admin).await)).await.0, status, "{all} for all, {own} for it");

@@ -10,7 +10,6 @@ use litepost_core::{DeadReason, Millis, OrderingGroup, OrderingGroupKind, Seq, S
 use litepost_store::dead::DeadFilter;
 use litepost_store::operations::{AuditAttribution, CursorMove, NewBody, Operator};
 use rusqlite::Connection;
-use rusqlite::types::Value;
 
 use crate::support::{File, file, fill, open};
 

@@ -11,8 +11,9 @@ use futures_util::future::BoxFuture;
 use litepost::{Durability, enqueue};
 use litepost_core::{HeaderFilter, Outcome, Seq, TopicFilter, Unavailable};
 use litepost_relay::config::LoadPurpose;
-use litepost_relay::relay::{DestinationConfig, Relay, RelayConfig, SourceConfig, StartPosition};
+use litepost_relay::relay::{DestinationConfig, OutboxConfig, Relay, RelayConfig, SourceConfig, StartPosition};
 use litepost_relay::sink::{Batch, Sink, SinkContext, SinkFactory};
+use litepost_relay::stores::OutboxLocation;
 use parking_lot::Mutex;
 use rusqlite::TransactionBehavior;
 use serde::Serialize;
@@ -89,12 +90,9 @@ impl BenchTarget {
         self.destination.start = StartPosition::Earliest;
         self.destination.lanes = 1;
         let destination = self.destination.name.to_string();
-        let source = SourceConfig {
-            path: path.clone(),
-            may_be_missing: false,
-            destinations: vec![self.destination],
-            ..self.source
-        };
+        let outbox =
+            OutboxConfig { location: OutboxLocation::File(path.clone()), may_be_missing: false, ..self.source.outbox };
+        let source = SourceConfig { outbox, live: self.source.live, destinations: vec![self.destination] };
         let config = RelayConfig { sources: vec![source] };
         let runtime = runtime()?;
         let began = clock::start();

@@ -16,7 +16,7 @@ use litepost_relay::ConnectionWarning;
 use litepost_relay::config::{Config, Destination, OutboxFile, StartSetting};
 use litepost_relay::inspect::{FindingKind, InspectionFinding};
 use litepost_relay::replica::ReplicaProgress;
-use litepost_relay::sink::{LogPeek, SinkContext};
+use litepost_relay::sink::SinkContext;
 use litepost_store::status::FileStatus;
 use serde::Serialize;
 use tokio::task::JoinSet;
@@ -31,6 +31,9 @@ use crate::store;
 pub(super) struct ConnectionReport {
     /// An outbox file or a destination.
     place: String,
+    /// Whether it is an outbox in SQLite.
+    #[serde(skip)]
+    is_file: bool,
     #[serde(skip_serializing_if = "Option::is_none", rename = "type")]
     kind: Option<&'static str>,
     /// Whether it answered.
@@ -58,6 +61,7 @@ pub(super) fn inspect_all(config: &Config, any_file_system: bool) -> Result<Vec<
     if config.apps.iter().all(|app| app.destinations.is_empty()) {
         looked.push(ConnectionReport {
             place: config.source.name(),
+            is_file: false,
             kind: None,
             reachable: true,
             acknowledged: None,
@@ -71,7 +75,7 @@ pub(super) fn inspect_all(config: &Config, any_file_system: bool) -> Result<Vec<
     let runtime = crate::operation_args::runtime(tokio::runtime::Builder::new_current_thread(), "restart the relay")?;
     #[cfg(feature = "postgres")]
     for (file, report) in files.iter().zip(&mut looked) {
-        if let OutboxLocation::Postgres(outbox) = file.location() {
+        if let OutboxLocation::Postgres(outbox) = file.location.clone() {
             report.findings.extend(runtime.block_on(outbox.inspect_tls()));
         }
     }
@@ -101,11 +105,11 @@ pub(super) fn inspect_all(config: &Config, any_file_system: bool) -> Result<Vec<
 pub(crate) fn context(destination: &Destination, files: &[OutboxFile]) -> SinkContext {
     let known = files.iter().find_map(|file| {
         let (_, policy) = file.routes.iter().find(|(routed, _)| routed.name == destination.name)?;
-        let status = status(&file.location())?;
-        let generation = obstacles::forecast_routing(&file.location(), destination, policy).ok()?.generation;
+        let status = status(&file.location)?;
+        let generation = obstacles::forecast_routing(&file.location, destination, policy).ok()?.generation;
         let lanes = obstacles::confirmed_positions(file, destination)?;
         let first = lanes.into_iter().find(|&(lane, of, _)| (lane, of) == (0, generation));
-        let name = store::read(&file.location(), |snapshot| snapshot.state_name(&destination.name)).ok()?;
+        let name = store::read(&file.location, |snapshot| snapshot.state_name(&destination.name)).ok()?;
         Some((
             status.origin.into(),
             status.epoch,
@@ -117,26 +121,20 @@ pub(crate) fn context(destination: &Destination, files: &[OutboxFile]) -> SinkCo
     });
     let (origin, epoch, generation, policy, confirmed, state_name) =
         known.unwrap_or_else(|| (Arc::from("check"), 0, 0, &destination.policy, 0, Arc::clone(&destination.name)));
+    let deadline = Duration::from_millis(u64::try_from(destination.policy.timeout_ms).unwrap_or(0));
     SinkContext {
-        destination: Arc::clone(&destination.name),
         origin,
         epoch,
         lane: Lane { index: 0, count: policy.split().lanes },
         generation,
-        former: Arc::new([]),
-        settled_by_all: 0,
         // A name of its own where connections have one: a broker would end the relay's connection for ours.
         slot: usize::MAX,
         ordering: destination.policy.ordering,
-        token: 0,
-        deadline: Duration::from_millis(u64::try_from(destination.policy.timeout_ms).unwrap_or(0)),
-        batch_events: 500,
         topics: destination.topics.iter().filter(|topic| !topic.contains('*')).cloned().collect(),
-        acked: 0,
         confirmed,
-        log: LogPeek::default(),
+        state_name,
+        ..SinkContext::for_check(Arc::clone(&destination.name), deadline)
     }
-    .with_state_name(state_name)
 }
 
 async fn target(
@@ -161,9 +159,10 @@ async fn target(
             (false, vec![InspectionFinding::broken(message, "check the destination, or raise timeout")])
         }
     };
-    findings.extend(destination.factory.extra_settings().warnings.iter().flat_map(ConnectionWarning::findings));
+    findings.extend(destination.factory.capabilities().warnings.iter().flat_map(ConnectionWarning::findings));
     ConnectionReport {
         place: destination.name.to_string(),
+        is_file: false,
         kind: Some(destination.kind.name),
         reachable,
         acknowledged: Some(destination.kind.acknowledged),
@@ -178,9 +177,9 @@ fn status(location: &OutboxLocation) -> Option<FileStatus> {
 
 /// What a relay would do to the outbox file, and what would stop it.
 fn source(file: &OutboxFile, on_copy: OnCopy, any_file_system: bool) -> ConnectionReport {
-    let outbox = file.location();
+    let outbox = file.location.clone();
     let mut findings = obstacles::inspect_outbox(file, on_copy, any_file_system);
-    if let Some(status) = status(&file.location()) {
+    if let Some(status) = status(&file.location) {
         cursors(file, &status, &mut findings);
         if file.policy.max_pending.is_some() && file.policy.max_pending != status.max_pending {
             findings.push(InspectionFinding::changes(format!(
@@ -200,7 +199,8 @@ fn source(file: &OutboxFile, on_copy: OnCopy, any_file_system: bool) -> Connecti
         ));
     }
     ConnectionReport {
-        place: file.path.display().to_string(),
+        place: file.location.to_string(),
+        is_file: outbox.file().is_some(),
         kind: None,
         reachable: outbox.file().map_or_else(|| !obstacles::is_unreachable(&outbox), Path::exists),
         acknowledged: None,
@@ -230,8 +230,9 @@ fn cursors(file: &OutboxFile, status: &FileStatus, findings: &mut Vec<Inspection
             findings.push(InspectionFinding::changes(format!("{name} from {} to {lanes} lanes", known.lanes.len())));
         }
     }
-    let replicas = litepost_relay::replica::progress(&file.path).unwrap_or_default();
-    let unconsumed = crate::replicas::find_unconsumed(&file.location());
+    let replicas =
+        file.location.file().and_then(|path| litepost_relay::replica::progress(path).ok()).unwrap_or_default();
+    let unconsumed = crate::replicas::find_unconsumed(&file.location);
     let has = |list: &[ReplicaProgress], name: &str| list.iter().any(|replica| replica.destination == name);
     for known in &status.destinations {
         // `litepost replicate` needs no configuration.
@@ -265,9 +266,7 @@ pub(super) fn print_reports(out: &mut BufferedStdout, looked: &[ConnectionReport
         let word = match (place.reachable, nothing) {
             (true, true) => ": nothing to do",
             (true, false) => ":",
-            (false, _) if place.kind.is_none() && OutboxLocation::of(Path::new(&place.place)).file().is_some() => {
-                ": does not exist yet"
-            }
+            (false, _) if place.is_file => ": does not exist yet",
             (false, _) => ": cannot be used",
         };
         out.line(format_args!("{}{kind}{word}", place.place))?;

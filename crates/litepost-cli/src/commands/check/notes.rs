@@ -11,7 +11,7 @@ pub(super) fn collect_notes(config: &Config) -> Vec<String> {
 /// A note for each sink that has several lanes and `ordering = "keyed"`.
 fn keyless_event_notes(config: &Config) -> impl Iterator<Item = String> {
     let destinations = config.apps.iter().flat_map(|app| &app.destinations);
-    destinations.filter(|sink| sink.policy.lanes > 1 && sink.factory.extra_settings().is_keyed).map(|sink| {
+    destinations.filter(|sink| sink.policy.lanes > 1 && sink.settings.is_keyed).map(|sink| {
         format!(
             "{}: events without a key stay in one lane per topic; if no event needs order, ordering = \"none\" spreads them \
              over all lanes",
@@ -27,7 +27,7 @@ fn retention_notes(config: &Config) -> Vec<String> {
     // `remembers` means that the destination records the events that it has received.
     let is_sql_with_ledger = |destination: &&Destination| {
         let executes_sql = destination.kind.statements;
-        executes_sql && destination.factory.remembers()
+        executes_sql && destination.factory.capabilities().remembers
     };
 
     let mut names_by_app = BTreeMap::<String, BTreeSet<String>>::new();

@@ -36,37 +36,35 @@ pub(super) fn inspect_outbox(
     let has_destinations = !file.routes.is_empty();
     // A `db_dir` has one file per table, which is created by that table's first event.
     let is_in_db_dir = file.table.is_some();
-    if !has_destinations || (is_in_db_dir && !file.path.exists()) {
+    if !has_destinations || (is_in_db_dir && !file.location.exists()) {
         return Vec::new();
     }
 
-    let is_postgres = file.location().file().is_none();
-    if is_postgres {
+    let Some(path) = file.location.file() else {
         return inspect_delivery_state(file, on_copy)
             .unwrap_or_else(|error| vec![InspectionFinding::broken(error.to_string(), error.hint())]);
-    }
+    };
 
     let mut findings = Vec::new();
     // A file system is broken if SQLite's locks do not work on it.
-    if !allows_any_file_system && let Err(CommandError::User { message, hint }) = filesystem::refuse_broken(&file.path)
-    {
+    if !allows_any_file_system && let Err(CommandError::User { message, hint }) = filesystem::refuse_broken(path) {
         findings.push(InspectionFinding::broken(message, hint));
     }
-    findings.extend(find_write_obstacle(&file.path));
+    findings.extend(find_write_obstacle(path));
 
     // A file that is mounted without its directory only weakens a guarantee.
-    let open_result = connection::open(&file.path, AccessMode::ReadOnly);
-    if open_result.is_ok_and(|connection| wal_sharing::is_mounted_alone(&connection, &file.path)) {
+    let open_result = connection::open(path, AccessMode::ReadOnly);
+    if open_result.is_ok_and(|connection| wal_sharing::is_mounted_alone(&connection, path)) {
         findings.push(InspectionFinding::weaker(wal_sharing::MOUNTED_ALONE, wal_sharing::HINT));
     }
 
-    match inspect_sqlite_contents(file, on_copy) {
+    match inspect_sqlite_contents(file, path, on_copy) {
         Ok(obstacles) => findings.extend(obstacles),
         Err(error) => findings.push(error_finding(&error)),
     }
 
     // Restrict the suggested commands to this file.
-    let database = file.path.to_string_lossy();
+    let database = path.to_string_lossy();
     for finding in &mut findings {
         finding.message = crate::hints::for_outbox(&finding.message, &database);
         finding.hint = crate::hints::for_outbox(&finding.hint, &database);
@@ -75,11 +73,15 @@ pub(super) fn inspect_outbox(
 }
 
 /// The obstacles inside a SQLite file. Missing outbox tables are no obstacle where the relay would create them.
-fn inspect_sqlite_contents(file: &OutboxFile, on_copy: OnCopy) -> Result<Vec<InspectionFinding>, StoreError> {
-    let connection = connection::open(&file.path, AccessMode::ReadOnly)?;
+fn inspect_sqlite_contents(
+    file: &OutboxFile,
+    path: &Path,
+    on_copy: OnCopy,
+) -> Result<Vec<InspectionFinding>, StoreError> {
+    let connection = connection::open(path, AccessMode::ReadOnly)?;
     // The file may come from sqloutbox, the tool that litepost replaces.
     if sqloutbox::is_present(&connection)? {
-        let folder = directory(&file.path);
+        let folder = directory(path);
         if folder.join(LOCK_FILE).exists() {
             // Fails while sqloutbox's daemon or an import holds the directory's lock.
             DrainLock::shared(folder)?;
@@ -107,18 +109,18 @@ pub(super) fn on_copy_setting(config: &Config, file: &OutboxFile) -> OnCopy {
 /// with its stored state.
 fn inspect_delivery_state(file: &OutboxFile, on_copy: OnCopy) -> Result<Vec<InspectionFinding>, StoreError> {
     let mut obstacles = Vec::new();
-    if file.location().store().read(|snapshot| Ok(snapshot.is_copy()))? {
+    if file.location.store().read(|snapshot| Ok(snapshot.is_copy()))? {
         obstacles.push(match on_copy {
             OnCopy::Continue => InspectionFinding::changes("this copy of the outbox, which is adopted"),
             OnCopy::New => InspectionFinding::changes(
                 "this copy of the outbox, which becomes independent and skips its pending events",
             ),
-            _ => error_finding(&StoreError::CopiedFile { path: file.path.clone() }),
+            _ => error_finding(&StoreError::CopiedFile { path: (&file.location).into() }),
         });
     }
 
     for (destination, policy) in &file.routes {
-        let forecast = forecast_routing(&file.location(), destination, policy)?;
+        let forecast = forecast_routing(&file.location, destination, policy)?;
         if forecast.is_change_postponed {
             let message = format!("{}: {}", destination.name, postponement::SUMMARY);
             obstacles.push(InspectionFinding::weaker(message, postponement::NEXT_STEP));
@@ -129,7 +131,7 @@ fn inspect_delivery_state(file: &OutboxFile, on_copy: OnCopy) -> Result<Vec<Insp
     }
 
     let filters = crate::commands::locate::routing(file);
-    let stored_state = file.location().store().stored_state()?;
+    let stored_state = file.location.store().stored_state()?;
     // Only the filter (`routing`) and `on_dead` come from the configuration. The other settings get fixed values.
     let to_config = |(routing, (_, policy)): (_, &(Destination, DeliveryPolicy))| ConfiguredDestination {
         routing,
@@ -203,11 +205,16 @@ pub(super) async fn inspect_ledger(
     for file in files {
         // A copy of the file's configuration that has only this destination.
         let routes = file.routes.iter().filter(|(other, _)| other.name == destination.name).cloned().collect();
-        let file =
-            OutboxFile { routes, path: file.path.clone(), app: file.app.clone(), table: None, policy: file.policy };
+        let file = OutboxFile {
+            routes,
+            location: file.location.clone(),
+            app: file.app.clone(),
+            table: None,
+            policy: file.policy,
+        };
 
         // Skip a copied outbox that `on_copy` allows: the relay adopts it or makes it independent before it compares.
-        let is_copy = || file.location().store().read(|snapshot| Ok(snapshot.is_copy())).unwrap_or(false);
+        let is_copy = || file.location.store().read(|snapshot| Ok(snapshot.is_copy())).unwrap_or(false);
         if file.routes.is_empty() || (on_copy != OnCopy::Stop && is_copy()) {
             continue;
         }
@@ -233,9 +240,9 @@ pub(super) async fn inspect_ledger(
                 VerifyProblem::Ledger { found: LedgerProblem::Unreachable { .. }, .. } => {
                     "check the destination".to_owned()
                 }
-                _ => crate::hints::for_outbox(&problem.next_step(), &file.path.to_string_lossy()),
+                _ => crate::hints::for_outbox(&problem.next_step(), &file.location.to_string()),
             };
-            findings.push(InspectionFinding::broken(format!("{}: {problem}", file.path.display()), hint));
+            findings.push(InspectionFinding::broken(format!("{}: {problem}", file.location), hint));
         }
     }
     findings
@@ -251,7 +258,7 @@ pub(super) fn confirmed_positions(
     file: &OutboxFile,
     destination: &Destination,
 ) -> Option<Vec<(u32, i64, litepost_core::Seq)>> {
-    store::read(&file.location(), |snapshot| Ok(LaneHistory::read(snapshot, &destination.name)?.confirmed())).ok()
+    store::read(&file.location, |snapshot| Ok(LaneHistory::read(snapshot, &destination.name)?.confirmed())).ok()
 }
 
 /// Whether the outbox's server does not answer, or refuses the login.

@@ -46,7 +46,7 @@ pub(super) fn is_still_unopened(file: &SelectedOutbox, destination: &str) -> boo
 
 /// When the destination was first registered in one of its files, whether or not the command has selected those.
 fn first_registration(app: &App, destination: &str) -> Option<Millis> {
-    let files = app.files_by_name().into_iter().map(|file| file.location()).filter(OutboxLocation::exists);
+    let files = app.files_by_name().into_iter().map(|file| file.location).filter(OutboxLocation::exists);
     let times = files.filter_map(|file| lineage::registered_at(&*file.store(), destination).ok()?);
     times.take(SAMPLED_FILES_MAX).min()
 }

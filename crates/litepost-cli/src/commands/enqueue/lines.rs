@@ -333,7 +333,8 @@ impl LineEnqueuer<'_> {
             self.limits.check(&outbox, sizes).inspect_err(|_| hint = limits::HINT)
         };
         let event = events::parse(text, self.command.topic.as_deref(), self.command.max_nesting, &mut admit);
-        let events::ParsedLine { event, is_dead_letter } = event.map_err(|why| bad(why, hint))?;
+        let events::ParsedLine { event, is_dead_letter } =
+            event.map_err(|why| bad(why, std::str::from_utf8(text).map_or("save the input as UTF-8", |_| hint)))?;
         if is_dead_letter && !std::mem::replace(&mut self.has_read_dead_letter, true) {
             bar.suspend(|| warn_of_dead_letters(number));
         }

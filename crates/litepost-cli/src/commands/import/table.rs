@@ -165,18 +165,20 @@ fn choose_outbox(command: &ImportCommand) -> Result<(PathBuf, ImportDestinations
     let mut outboxes =
         if has_config { places::config(command.config.as_deref(), LoadPurpose::Look)?.files() } else { Vec::new() };
 
-    let has_path = |outbox: &OutboxFile, path: &Path| canonical_path(&outbox.path) == canonical_path(path);
+    let has_path = |outbox: &OutboxFile, path: &Path| {
+        outbox.location.file().is_some_and(|file| canonical_path(file) == canonical_path(path))
+    };
     let path = match (&command.database, outboxes.first()) {
         (Some(path), _) => path.clone(),
         (None, Some(first_outbox)) if !outboxes.iter().any(|outbox| has_path(outbox, &command.from)) => {
             // `table` is set in a `db_dir`, which has one file per table.
             let is_single_database =
-                outboxes.iter().all(|outbox| has_path(outbox, &first_outbox.path) && outbox.table.is_none());
+                outboxes.iter().all(|outbox| outbox.location == first_outbox.location && outbox.table.is_none());
             if !is_single_database {
                 let message = "the configuration does not say which outbox receives the rows";
                 return Err(CommandError::user(message, "name its file with --database"));
             }
-            first_outbox.path.clone()
+            first_outbox.location.file().ok_or_else(litepost::location::needs_sqlite)?.to_owned()
         }
         (None, _) => command.from.clone(),
     };

@@ -44,15 +44,15 @@ pub(super) fn wait_until_applied(
         Vec::new();
     // The filters of all destinations of each outbox, which are needed to recognise a renamed destination.
     let configs_by_path: BTreeMap<_, _> =
-        config.relay().sources.iter().map(|source| (source.path.clone(), source.filters())).collect();
-    for file in config.files().iter().filter(|file| file.location().exists()) {
-        let configs = configs_by_path.get(&file.path).cloned().unwrap_or_default();
+        config.relay().sources.iter().map(|source| (source.outbox.location.clone(), source.filters())).collect();
+    for file in config.files().iter().filter(|file| file.location.exists()) {
+        let configs = configs_by_path.get(&file.location).cloned().unwrap_or_default();
         // One filter for each destination, in the order of `file.routes`.
         let filters = routing(file);
         for (filter, (_, policy)) in filters.into_iter().zip(&file.routes) {
             if served_destinations.contains(&*filter.destination) {
                 let assignment = policy.split();
-                pending_changes.push((file.location(), filter, assignment, Arc::clone(&configs)));
+                pending_changes.push((file.location.clone(), filter, assignment, Arc::clone(&configs)));
             }
         }
     }

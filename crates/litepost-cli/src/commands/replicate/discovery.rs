@@ -13,13 +13,25 @@ use crate::{places, report};
 /// How long a reload is awaited.
 const RELOAD_WAIT: Duration = Duration::from_secs(1);
 
+/// What the relay of `litepost replicate` runs. Without a configuration file, the retention stored in the source stays as it is.
+pub(super) fn relay_config(config: &Config, has_configuration: bool) -> RelayConfig {
+    let mut relay_config = if has_configuration { config.relay_with_defaults() } else { config.relay() };
+
+    // Change capture is left to `litepost run`, so every file keeps its capture triggers.
+    for source in &mut relay_config.sources {
+        source.live.changes = None;
+    }
+    relay_config
+}
+
 pub(super) fn source_paths(relay_config: &RelayConfig) -> BTreeSet<PathBuf> {
-    relay_config.sources.iter().map(|source| source.path.clone()).collect()
+    relay_config.sources.iter().filter_map(|source| Some(source.outbox.location.file()?.to_owned())).collect()
 }
 
 /// Reloads the relay, which was started with `current_files`, whenever its files change. Returns when it has ended.
 pub(super) async fn watch_patterns(
     config: Config,
+    has_configuration: bool,
     mut current_files: BTreeSet<PathBuf>,
     reloader: Reloader,
     monitoring: MonitoringHandle,
@@ -36,7 +48,7 @@ pub(super) async fn watch_patterns(
             continue;
         }
 
-        let relay_config = config.relay();
+        let relay_config = relay_config(&config, has_configuration);
         let previous_files = std::mem::replace(&mut current_files, source_paths(&relay_config));
         if previous_files == current_files {
             continue;

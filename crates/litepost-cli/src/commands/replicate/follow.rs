@@ -71,7 +71,8 @@ pub(super) fn run(
 
     let telemetry = TelemetryGuard::start();
     let runtime = crate::operation_args::runtime(tokio::runtime::Builder::new_multi_thread(), "try again")?;
-    let relay_config = config.relay();
+    let has_configuration = command.source_path().is_none();
+    let relay_config = discovery::relay_config(config, has_configuration);
     let admin_listener =
         runtime.block_on(run_admin::start(&command.admin, config, &relay_config, telemetry.meter()))?;
     let prepared_tables: Vec<PreparedTables> =
@@ -92,16 +93,15 @@ pub(super) fn run(
     crate::commands::run::allow_warm_files(&relay_config);
     let mut relay = Relay::new(relay_config).enqueues_recurring(false).when_ready(systemd::ready);
     if !command.until_idle && replicas.iter().any(ConfiguredReplica::is_pattern) {
-        runtime.spawn(discovery::watch_patterns(config.clone(), files, relay.reloader(), admin_listener.monitoring()));
+        runtime.spawn(discovery::watch_patterns(
+            config.clone(),
+            has_configuration,
+            files,
+            relay.reloader(),
+            admin_listener.monitoring(),
+        ));
     }
 
-    // Change capture is left to `litepost run`: with this empty map of settings, every file keeps its capture triggers.
-    relay.unrouted_retention().set_changes(HashMap::new());
-    // Without a configuration file, the retention and size limits stored in the source stay as they are.
-    if command.source_path().is_none() {
-        relay.unrouted_retention().set(config.retain_unrouted());
-        relay.unrouted_retention().set_byte_limits(config.byte_limits());
-    }
     let lane_heartbeats = relay.pulse();
     runtime.spawn(systemd::watchdog(lane_heartbeats));
 
@@ -128,7 +128,8 @@ pub(super) fn run(
 fn list_lanes(relay: &RelayConfig) -> Vec<(PathBuf, Arc<str>)> {
     let files = relay.sources.iter();
     files
-        .flat_map(|file| file.destinations.iter().map(|replica| (file.path.clone(), Arc::clone(&replica.name))))
+        .filter_map(|file| Some((file.outbox.location.file()?, &file.destinations)))
+        .flat_map(|(path, replicas)| replicas.iter().map(|replica| (path.to_owned(), Arc::clone(&replica.name))))
         .collect()
 }
 

@@ -28,15 +28,14 @@ pub(crate) const RELOAD: &str = "reload";
 
 /// The outbox files of the current configuration.
 #[derive(Clone, Default)]
-pub(super) struct ServedFiles(Arc<Mutex<Vec<PathBuf>>>);
+pub(super) struct ServedFiles(Arc<Mutex<Vec<OutboxLocation>>>);
 
 impl ServedFiles {
     pub(super) fn set(&self, config: &RelayConfig) {
-        let paths = config.sources.iter().map(|source| source.path.clone()).collect();
-        *self.0.lock() = paths;
+        *self.0.lock() = config.sources.iter().map(|source| source.outbox.location.clone()).collect();
     }
 
-    pub(super) fn get(&self) -> Vec<PathBuf> {
+    pub(super) fn get(&self) -> Vec<OutboxLocation> {
         self.0.lock().clone()
     }
 }
@@ -47,7 +46,6 @@ pub(super) struct ReloadContext {
     pub(super) any_file_system: bool,
     pub(super) config: Config,
     pub(super) monitoring: run_admin::MonitoringHandle,
-    pub(super) unrouted: litepost_relay::relay::UnroutedRetention,
     pub(super) registrar: RelayRegistrar,
     pub(super) watch: super::watch::CodeWatcher,
 }
@@ -108,7 +106,7 @@ pub(super) async fn reload_when_asked(
         concerned.dedup();
         let _ = tokio::task::spawn_blocking(move || {
             for file in &concerned {
-                record(&OutboxLocation::of(file), &detail);
+                record(file, &detail);
             }
         })
         .await;
@@ -136,9 +134,6 @@ impl ReloadContext {
     ) -> Option<ReloadReport> {
         files.set(&relay);
         super::allow_warm_files(&relay);
-        self.unrouted.set(self.config.retain_unrouted());
-        self.unrouted.set_byte_limits(self.config.byte_limits());
-        self.unrouted.set_changes(self.config.changes());
         self.monitoring.update(&relay, &self.config);
         let reloaded = reloader.request(relay, is_reload).await;
         self.registrar.update(&self.config).await;
@@ -156,7 +151,8 @@ impl ReloadContext {
     fn has_newcomers(&self, files: &ServedFiles, looked: &mut Vec<(PathBuf, [Option<SystemTime>; 2])>) -> bool {
         let known = std::cell::LazyCell::new(|| files.get());
         let folders = self.config.apps.iter().filter(|app| !app.is_pattern());
-        let candidates = folders.flat_map(App::candidates).filter(|path| !known.contains(path));
+        let candidates =
+            folders.flat_map(App::candidates).filter(|path| known.iter().all(|location| location.file() != Some(path)));
         let written = |path: &Path| std::fs::metadata(path).and_then(|found| found.modified()).ok();
         // Tables that were made stand in the -wal at first.
         let both = |path: PathBuf| {
@@ -171,15 +167,23 @@ impl ReloadContext {
 
     /// Has the relay deliver from new files, and drop those that are gone; `None` when it has ended.
     async fn take_newcomers(&self, reloader: &Reloader, files: &ServedFiles) -> Option<()> {
-        let known: HashSet<PathBuf> = files.get().into_iter().collect();
-        let mut relay = self.config.relay();
-        relay.sources.iter_mut().filter(|source| !known.contains(&source.path)).for_each(SourceConfig::begins_now);
-        let new: Vec<&Path> =
-            relay.sources.iter().map(|source| &*source.path).filter(|path| !known.contains(*path)).collect();
+        let known: HashSet<OutboxLocation> = files.get().into_iter().collect();
+        let mut relay = self.config.relay_with_defaults();
+        relay
+            .sources
+            .iter_mut()
+            .filter(|source| !known.contains(&source.outbox.location))
+            .for_each(SourceConfig::begins_now);
+        let new: Vec<&OutboxLocation> = relay
+            .sources
+            .iter()
+            .map(|source| &source.outbox.location)
+            .filter(|location| !known.contains(*location))
+            .collect();
         if new.is_empty() && relay.sources.len() == known.len() {
             return Some(());
         }
-        let found = new.iter().map(|path| path.display().to_string()).collect::<Vec<_>>().join(", ");
+        let found = new.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
         self.carry_out(relay, false, reloader, files).await?;
         if !found.is_empty() {
             tracing::info!(files = found, "delivering from new outbox files");
@@ -189,7 +193,7 @@ impl ReloadContext {
 }
 
 /// As [`load`]. If a link to the working directory has moved to a release with a valid configuration, the process follows it.
-fn load_release(path: &Path, any_file_system: bool, known: &[PathBuf]) -> Result<(RelayConfig, Config), String> {
+fn load_release(path: &Path, any_file_system: bool, known: &[OutboxLocation]) -> Result<(RelayConfig, Config), String> {
     let Some(directory) = workdir::moved_directory() else { return load(path, any_file_system, known) };
     // The running relay knows its files by relative paths, so it must not move for a configuration that is refused.
     load(&directory.join(path), any_file_system, known)?;
@@ -199,7 +203,7 @@ fn load_release(path: &Path, any_file_system: bool, known: &[PathBuf]) -> Result
 }
 
 /// The configuration, or everything that is wrong with it.
-fn load(path: &Path, any_file_system: bool, known: &[PathBuf]) -> Result<(RelayConfig, Config), String> {
+fn load(path: &Path, any_file_system: bool, known: &[OutboxLocation]) -> Result<(RelayConfig, Config), String> {
     let config = Config::load(path, LoadPurpose::Deliver).map_err(|error| match &error {
         ConfigError::Invalid { source_file, problems } => {
             let errors = problems.iter().filter(|problem| problem.severity == Severity::Error);
@@ -211,12 +215,12 @@ fn load(path: &Path, any_file_system: bool, known: &[PathBuf]) -> Result<(RelayC
     for warning in &config.warnings {
         tracing::warn!("{}", one_line(&config.source, warning));
     }
-    let relay = config.relay();
+    let relay = config.relay_with_defaults();
     if names_nobody(&config) {
         return Err("it names no destination".to_owned());
     }
     // A new path that leads nowhere is more likely a mistake than a database to wait for.
-    let waits = |path: &Path| known.iter().any(|known| known == path);
+    let waits = |location: &OutboxLocation| known.contains(location);
     check_files(&config, &relay, any_file_system, waits).map_err(|failure| match failure {
         CommandError::User { message, .. } | CommandError::Unexpected { message, .. } => message,
         _ => "an outbox cannot be used".to_owned(),

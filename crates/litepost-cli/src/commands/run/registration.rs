@@ -41,7 +41,7 @@ impl RelayRegistrar {
     /// the first attempt.
     pub(super) async fn update(&self, config: &Config) {
         let outboxes_by_app =
-            config.apps.iter().map(|app| app.files().into_iter().map(|file| file.location()).collect()).collect();
+            config.apps.iter().map(|app| app.files().into_iter().map(|file| file.location).collect()).collect();
 
         // The thread drops the guard after its first attempt.
         let (attempt_guard, attempt_finished) = tokio::sync::oneshot::channel();

@@ -27,7 +27,7 @@ pub(super) fn has_events(sources: &[SourceConfig], report: &RunReport) -> bool {
     };
 
     sources.iter().any(|source| {
-        match source.location().store().read(|snapshot| status::read(snapshot, litepost_store::clock::wall())) {
+        match source.outbox.location.store().read(|snapshot| status::read(snapshot, litepost_store::clock::wall())) {
             Ok(file_status) => source.destinations.iter().any(|destination| {
                 let status = file_status.destinations.iter().find(|status| status.destination == *destination.name);
                 status.map_or_else(|| !is_renamed(&destination.name), has_unserved_events)

@@ -34,7 +34,9 @@ pub(super) fn report_ready() {
 pub(super) fn detach_copies(relay: &RelayConfig) -> Result<(), CommandError> {
     for source in &relay.sources {
         let delay_application = || send_to_supervisor(WAIT_REQUEST);
-        source.detach_copy(delay_application).map_err(|error| CommandError::from(error).about(&source.location()))?;
+        source
+            .detach_copy(delay_application)
+            .map_err(|error| CommandError::from(error).about(&source.outbox.location))?;
     }
     Ok(())
 }

@@ -65,7 +65,7 @@ impl CodeWatcher {
     /// Watches the files of this configuration instead of the previous one's.
     pub(super) fn watch_config(&self, config: &Config) {
         let destinations = config.apps.iter().flat_map(|app| &app.destinations);
-        let code_directories = destinations.flat_map(|destination| destination.factory.extra_settings().code.to_vec());
+        let code_directories = destinations.flat_map(|destination| destination.factory.capabilities().code.to_vec());
         // Without `.`, so that one directory is scanned once.
         let code_directories = code_directories.map(|directory| std::path::absolute(&directory).unwrap_or(directory));
 

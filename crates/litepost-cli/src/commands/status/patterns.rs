@@ -73,15 +73,16 @@ impl PatternStatuses {
     pub(super) fn skip_if_unreadable(&mut self, file: &ReadOnlyStore, outbox: Option<&OutboxFile>) -> bool {
         let app = outbox.map(|outbox| &outbox.app);
         let Some(pattern) = self.patterns.iter_mut().find(|pattern| pattern.app.as_ref() == app) else { return false };
+        let Some(path) = file.location.file() else { return false };
 
         // SQLite deletes the -wal of an empty file, which its creator may be about to use.
-        let is_empty = file.location.name().metadata().is_ok_and(|metadata| metadata.len() == 0);
+        let is_empty = path.metadata().is_ok_and(|metadata| metadata.len() == 0);
         let error = if is_empty { Some(StoreError::NotMigrated) } else { file.read(|_| Ok(())).err() };
         let Some(error) = error.filter(|error| pattern.is_replica_source || !error.is_transient()) else {
             return false;
         };
 
-        pattern.skipped_files.push((file.location.name().to_owned(), error));
+        pattern.skipped_files.push((path.to_owned(), error));
         true
     }
 

@@ -47,7 +47,7 @@ pub(super) fn read_rows(
     let Some(connection) = file.connection().map_err(|error| file.failure(error))? else { return Ok(Vec::new()) };
 
     // In a `db_dir`, each file is named after its table.
-    let database = file.location.name();
+    let Some(database) = file.location.file() else { return Ok(Vec::new()) };
     let is_table_file = outbox_config.is_none_or(|outbox| outbox.table.is_some());
     let table = database.file_stem().filter(|_| is_table_file).unwrap_or_default();
     let mut rows = sqloutbox::stuck(connection, &table.to_string_lossy()).map_err(|error| file.failure(error))?;

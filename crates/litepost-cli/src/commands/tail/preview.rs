@@ -48,7 +48,7 @@ impl PreviewRoute {
 
         let route_in_file = |file: &OutboxFile| {
             let filter = routing(file).into_iter().find(|filter| filter.destination == name)?;
-            Some(Self { location: file.location(), destination: destination.clone(), filter })
+            Some(Self { location: file.location.clone(), destination: destination.clone(), filter })
         };
         Ok(config.files().iter().filter_map(route_in_file).collect())
     }

@@ -20,7 +20,7 @@ pub(super) fn destination_advice(target: &TargetSpec, destination: &Destination)
         let span = place_of(&target.connection, &warning.key).filter(|_| warning.key != "path");
         advice(warning, &format!("{}.connection.{}", target.path, warning.key), span)
     };
-    destination.factory.extra_settings().warnings.iter().filter(applies).map(to_advice).collect()
+    destination.factory.capabilities().warnings.iter().filter(applies).map(to_advice).collect()
 }
 
 pub(super) fn outbox_advice(spec: &AppSpec) -> Vec<ConfigProblem> {

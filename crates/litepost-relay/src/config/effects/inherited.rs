@@ -98,7 +98,9 @@ fn statement_key(name: &str, route: &Route<'_>) -> Option<Finding> {
                 )
             })
         }
-        "dedupe" if is_built_in && dedupe == Some(Dedupe::None) && route.destination.factory.remembers() => {
+        "dedupe"
+            if is_built_in && dedupe == Some(Dedupe::None) && route.destination.factory.capabilities().remembers =>
+        {
             let outer_levels = [&route.target.level.delivery, &route.spec.level.delivery];
             let removes_column = policy::dedupe(&table.name, &outer_levels) == Some(Dedupe::OutboxSeq);
             (!removes_column).then(|| {
@@ -125,7 +127,7 @@ fn order_key(name: &str, route: &Route<'_>) -> Option<Finding> {
 
     match name {
         "lanes" if policy.lanes > 1 => is_one_group().then(one_group),
-        "concurrency" if policy.concurrency > 1 && route.destination.factory.needs_watermark() => {
+        "concurrency" if policy.concurrency > 1 && route.destination.factory.capabilities().needs_watermark => {
             Some(Finding::no_effect("this type allows only one delivery at a time per lane", "raise `lanes` instead"))
         }
         "concurrency" if policy.concurrency > 1 => is_one_group().then(one_group),
@@ -169,7 +171,7 @@ fn priority_without_rivals(route: &Route<'_>) -> Option<Finding> {
 /// The keys for the size of a batch.
 fn batch_key(name: &str, route: &Route<'_>) -> Option<Finding> {
     let policy = route.policy;
-    let per_event = route.destination.factory.per_event();
+    let per_event = route.destination.factory.capabilities().per_event;
     let no_batches =
         || Finding::new("forms no batches: each event is sent alone", "set connection.batch to send batches");
 
@@ -247,7 +249,7 @@ fn time_key(name: &str, route: &Route<'_>) -> Option<Finding> {
         }
         "start" => {
             let continues = route.levels().find(|level| level.delivery.start.is_some())?.continues;
-            let has_ledger = route.destination.kind.statements || route.destination.factory.remembers();
+            let has_ledger = route.destination.kind.statements || route.destination.factory.capabilities().remembers;
             (continues && has_ledger).then(|| {
                 Finding::new(
                     "means \"earliest\" here: only a sink without a ledger continues after another",

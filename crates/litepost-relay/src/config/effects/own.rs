@@ -28,7 +28,7 @@ pub(super) fn destination_advice(app: &App, target: &TargetSpec, destination: &D
 
     let mut problems = connection_advice(app, target, destination);
     if let Some(setting) = &target.ledger.retain_ledger
-        && !destination.factory.remembers()
+        && !destination.factory.capabilities().remembers
     {
         problems.push(Finding::no_effect("with dedupe = \"none\", there is no ledger", "remove it").about(setting));
     }

@@ -1,4 +1,4 @@
-//! The tables of keys that can get further fields. Programs may build the released tables with literals, so those cannot.
+//! The tables of keys that can get further fields.
 
 #[allow(clippy::wildcard_imports, reason = "the macro expands to many names of its own module")]
 use super::*;
@@ -99,7 +99,7 @@ keys! {
         /// `continue`: adopts it; the original must be gone. `new`: makes a copy independent and skips its pending events, for
         /// staging. See [Backup and restore](../operate/backup-and-restore.md).
         #[default = "\"stop\""]
-        on_copy: litepost_engine::extra::OnCopy,
+        on_copy: litepost_engine::settings::OnCopy,
     }
 }
 

@@ -17,7 +17,7 @@ use super::probe::{ClosedFileProbe, ClosedFileWork};
 use super::turns::{QueuedAcquire, TurnPermit};
 use crate::clock;
 use crate::relay::connection::FileConnection;
-use crate::relay::unrouted::FileSettings;
+use crate::relay::live_settings::FileSettings;
 use crate::stores::stamps::{FileStamps, wal_path_of};
 
 /// Between two checks of the metadata, without and with notifications.
@@ -100,12 +100,12 @@ impl SourceTask {
         let is_watched = self.closes_when_idle();
         let signal_sender = Arc::clone(&write_signal);
         let _subscription =
-            is_watched.then(|| self.notifier.watch(&self.config.path, Arc::new(move || signal_sender.notify_one())));
+            is_watched.then(|| self.notifier.watch(self.config.path(), Arc::new(move || signal_sender.notify_one())));
 
-        let wal_path = wal_path_of(&self.config.path);
-        let initial_settings = self.unrouted.file_settings(&self.config.path);
+        let wal_path = wal_path_of(self.config.path());
+        let initial_settings = self.live_settings.file_settings(self.config.path());
         // A write before the subscription has no notification.
-        if is_watched && FileStamps::with_wal(&self.config.path, &wal_path) != *last_stamps {
+        if is_watched && FileStamps::with_wal(self.config.path(), &wal_path) != *last_stamps {
             tokio::time::sleep(COMMIT_DELAY).await;
             return WakeReason::Changed;
         }
@@ -126,7 +126,7 @@ impl SourceTask {
                 () = self.end.cancelled() => return WakeReason::Interrupted,
                 update = self.orders.next() => {
                     let destinations_changed = self.take_while_closed(update);
-                    if destinations_changed || self.unrouted.file_settings(&self.config.path) != initial_settings {
+                    if destinations_changed || self.live_settings.file_settings(self.config.path()) != initial_settings {
                         return WakeReason::Interrupted;
                     }
                 }
@@ -134,7 +134,7 @@ impl SourceTask {
                 () = tokio::time::sleep_until(clock::timer(poll_at.min(deadline))) => {}
             }
 
-            if FileStamps::with_wal(&self.config.path, &wal_path) != *last_stamps {
+            if FileStamps::with_wal(self.config.path(), &wal_path) != *last_stamps {
                 return WakeReason::Changed;
             }
             if clock::mono() >= deadline || due_at.is_some_and(|due_at| clock::wall() >= due_at) {
@@ -174,8 +174,8 @@ impl SourceTask {
         // Ends the backoff of destinations whose settings have changed.
         self.memory.follow(&self.destinations);
 
-        while self.closes_when_idle() && self.unrouted.file_settings(&self.config.path) == *settings {
-            let stamps = FileStamps::of(&self.config.path);
+        while self.closes_when_idle() && self.live_settings.file_settings(self.config.path()) == *settings {
+            let stamps = FileStamps::of(self.config.path());
             // The probe leaves out the lanes that are not due yet, and one of them may fall due before it returns.
             let probed_at = clock::mono();
             let Some(work) = self.probe_for_work(&stamps).await else { break };
@@ -261,11 +261,11 @@ impl SourceTask {
         // the file at once.
         let has_replica_wake_failed = self.woken.has_failed;
         let probe = ClosedFileProbe {
-            path: self.config.path.clone(),
+            path: self.config.path().to_owned(),
             coverage: TopicCoverage::default(),
             owner: self.owner.clone(),
             lane_memory: self.memory.clone(),
-            declaration: self.unrouted.capture_declaration(&self.config.path),
+            declaration: self.live_settings.capture_declaration(self.config.path()),
             applied_changes: self.between.applied_changes.clone(),
             checks_replicas: self.replicas().next().is_some() && !has_replica_wake_failed,
             turn_limits: Arc::clone(&self.turns),

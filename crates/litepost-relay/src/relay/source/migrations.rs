@@ -13,7 +13,7 @@ use litepost_replicate::SchemaWatcher;
 
 use super::SourceTask;
 use super::closed::read_closed_file;
-use crate::relay::unrouted::UnroutedRetention;
+use crate::relay::live_settings::SharedLiveSettings;
 use crate::stores::stamps::FileStamps;
 
 /// A migration seems over after this long without a write.
@@ -29,8 +29,8 @@ impl SourceTask {
     pub(super) fn migration_guard(&mut self) -> Arc<MigrationGuard> {
         let guard = self.between.migration_guard.get_or_insert_with(|| {
             let task_stop = self.end.clone();
-            let live_settings = self.unrouted.clone();
-            let path = self.config.path.clone();
+            let live_settings = self.live_settings.clone();
+            let path = self.config.path().to_owned();
 
             // A captured table that was rebuilt loses its events until the relay restores its triggers.
             let may_wait = move || !task_stop.is_cancelled() && !has_captured_tables(&live_settings, &path);
@@ -47,15 +47,15 @@ impl SourceTask {
             return;
         }
 
-        let path = self.config.path.clone();
-        let mut stamps = FileStamps::of(&self.config.path);
+        let path = self.config.path().to_owned();
+        let mut stamps = FileStamps::of(self.config.path());
         let has_replica = self.replicas().next().is_some();
         let was_just_written = stamps
             .database
             .iter()
             .chain(&stamps.wal)
             .any(|(.., modified_at)| modified_at.elapsed().unwrap_or_default() < RECENT_WRITE_AGE);
-        let live_settings = &self.unrouted;
+        let live_settings = &self.live_settings;
         // Change capture must not wait, because a table loses its events until the relay installs its triggers.
         let may_be_new = was_just_written && !has_captured_tables(live_settings, &path);
         if !has_replica && !may_be_new {
@@ -78,7 +78,7 @@ impl SourceTask {
 
         for _ in 0..QUIET_WAITS_MAX {
             self.end.run_until_cancelled(tokio::time::sleep(QUIET_PERIOD)).await;
-            let new_stamps = FileStamps::of(&self.config.path);
+            let new_stamps = FileStamps::of(self.config.path());
             if new_stamps == stamps {
                 return;
             }
@@ -87,6 +87,6 @@ impl SourceTask {
     }
 }
 
-fn has_captured_tables(settings: &UnroutedRetention, path: &Path) -> bool {
+fn has_captured_tables(settings: &SharedLiveSettings, path: &Path) -> bool {
     settings.capture_declaration(path).is_some_and(|declaration| !declaration.tables.is_empty())
 }

@@ -46,7 +46,7 @@ impl SourceTask {
             Ok(()) => self.woken = ReplicaWakeState { replicas, has_failed: false },
             Err(error) if self.woken.has_failed => tracing::debug!(%error, "cannot wake the replicas"),
             Err(error) => {
-                tracing::warn!(database = %self.config.path.display(), %error, "cannot wake the replicas; retrying");
+                tracing::warn!(database = %self.config.path().display(), %error, "cannot wake the replicas; retrying");
                 self.woken.has_failed = true;
             }
         }

@@ -75,7 +75,7 @@ impl SourceTask {
                 Some(Err(error)) => {
                     self.handle_open_error(&error, &mut logged_error);
                     // For the health check.
-                    outbox.state().last_error = Some(error.to_string());
+                    outbox.state().lock().last_error = Some(error.to_string());
                     // A start or reload must not wait for an outbox that cannot be opened.
                     self.orders.waiting.clear();
 
@@ -96,7 +96,7 @@ impl SourceTask {
     async fn open_on_server(&self, store: &PostgresStore) -> Option<Result<OpenPostgresOutbox, StoreError>> {
         let store = store.clone();
         let config = self.config.clone();
-        let live_settings = self.unrouted.clone();
+        let live_settings = self.live_settings.clone();
         let destinations = self.destinations.clone();
         let memory_budget = self.share.clone();
         let task_stop = self.end.clone();

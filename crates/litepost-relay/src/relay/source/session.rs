@@ -10,8 +10,8 @@ use litepost::StoreError;
 use litepost::lanes::HolderInfo;
 use litepost::write_lock::MigrationGuard;
 use litepost_core::Millis;
-use litepost_engine::extra::OnCopy;
 use litepost_engine::log_scope::in_current_span;
+use litepost_engine::settings::OnCopy;
 use litepost_engine::{HousekeepingCarryover, LaneReport, WithdrawnSinks, explain};
 use tracing::Instrument as _;
 
@@ -58,7 +58,7 @@ pub(in crate::relay) struct StateBetweenTurns {
 impl SourceTask {
     pub(in crate::relay) async fn run(mut self) -> Vec<LaneReport> {
         #[cfg(feature = "postgres")]
-        if let crate::stores::OutboxLocation::Postgres(outbox) = self.config.location() {
+        if let crate::stores::OutboxLocation::Postgres(outbox) = self.config.location.clone() {
             return self.run_on_server(&outbox).boxed().await;
         }
 
@@ -101,8 +101,8 @@ impl SourceTask {
 
             // Each session can be stopped without ending the task.
             self.stop = self.end.child_token();
-            let stamps = FileStamps::of(&self.config.path);
-            let settings_at_open = self.unrouted.file_settings(&self.config.path);
+            let stamps = FileStamps::of(self.config.path());
+            let settings_at_open = self.live_settings.file_settings(self.config.path());
 
             // Boxed, so that a closed file does not hold the memory of an open one.
             match self.open_file(&stamps, connection).boxed().await {
@@ -122,7 +122,7 @@ impl SourceTask {
 
                     leftover_wal = file.leftover_wal().map(|stamp| (file, Some(stamp)));
                     if is_replaced {
-                        let database = self.config.path.display();
+                        let database = &self.config.location;
                         tracing::warn!(%database, "the database was deleted or replaced; opening it again");
                         start_from_earliest(&mut self.destinations);
                     } else {
@@ -190,7 +190,7 @@ impl SourceTask {
 
     /// The error's message, prefixed with the outbox's name unless the message already has that name.
     pub(super) fn describe_open_error(&self, error: &StoreError) -> String {
-        let outbox_name = self.config.path.display().to_string();
+        let outbox_name = self.config.location.to_string();
         let message = explain(error);
         if message.contains(&outbox_name) { message } else { format!("{outbox_name}: {message}") }
     }
@@ -213,7 +213,7 @@ impl SourceTask {
             return;
         }
 
-        let database = self.config.path.display();
+        let database = &self.config.location;
         if is_not_created_yet {
             tracing::warn!(%database, error = explain(error), "{WAITING}");
         } else {
@@ -235,13 +235,13 @@ impl SourceTask {
         // A closed file is opened for pending events, so replica work without an event gets a marker event.
         self.wake_replicas(&writer, /* is_turn_start */ true).await;
 
-        let mut limiter = BacklogLimiter::new(writer.clone(), &self.config.path);
+        let mut limiter = BacklogLimiter::new(writer.clone(), self.config.path());
         limiter.enforce_limit().await;
         let limiter_task = tokio::spawn(limiter.run().in_current_span());
 
         let is_in_db_dir = self.config.may_be_missing;
         let mut monitor = OpenFileMonitor {
-            path: self.config.path.clone(),
+            path: self.config.path().to_owned(),
             file: Arc::clone(&open_outbox.file),
             writer: writer.clone(),
             coverage: open_outbox.outbox.coverage.clone(),
@@ -273,7 +273,7 @@ impl SourceTask {
         if let Some(monitor_task) = monitor_task {
             monitor_task.abort();
             is_replaced = monitor_task.await.is_ok_and(|(is_replaced, _)| is_replaced)
-                || open_outbox.file.is_no_longer_at(&self.config.path);
+                || open_outbox.file.is_no_longer_at(self.config.path());
         }
 
         let will_watch_closed_file =
@@ -301,7 +301,7 @@ impl SourceTask {
     /// connection if the file was recently active and a permit is free.
     async fn close_file(&mut self, open_outbox: OpenSqliteOutbox, may_stay_warm: bool) {
         let should_stay_warm = may_stay_warm && clock::mono() < self.between.warm_until;
-        let path = self.config.path.clone();
+        let path = self.config.path().to_owned();
         let warm_permit = should_stay_warm.then(|| self.turns.try_acquire_warm_permit()).flatten();
 
         // Closing waits for the outbox's threads, and housekeeping may take a while.
@@ -329,7 +329,7 @@ impl SourceTask {
 
         // Do not open an empty file, which has no stamp: SQLite would delete the -wal that its creator may be about to
         // use.
-        let is_empty_file = stamps.database.is_none() && self.config.path.is_file();
+        let is_empty_file = stamps.database.is_none() && self.config.path().is_file();
         if is_empty_file {
             return Err(StoreError::NotMigrated);
         }
@@ -348,7 +348,7 @@ impl SourceTask {
             migration_guard: self.migration_guard(),
             notifier: Arc::clone(&self.notifier),
             memory_budget: self.share.clone(),
-            live_settings: self.unrouted.clone(),
+            live_settings: self.live_settings.clone(),
             stop: self.end.clone(),
             session_stop: self.stop.clone(),
             until_idle: self.until_idle,
@@ -360,7 +360,9 @@ impl SourceTask {
         };
         match tokio::task::spawn_blocking(in_current_span(open_outbox)).await {
             Ok(result) => result,
-            Err(error) => Err(StoreError::CannotOpen { path: self.config.path.clone(), reason: error.to_string() }),
+            Err(error) => {
+                Err(StoreError::CannotOpen { path: self.config.path().to_owned(), reason: error.to_string() })
+            }
         }
     }
 }

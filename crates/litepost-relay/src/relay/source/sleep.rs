@@ -75,9 +75,9 @@ impl SourceTask {
     /// Sleeps until `wake_at`. Returns early when the relay stops or is reloaded, or a recurring event is due.
     pub(super) async fn sleep_until(&mut self, outbox: &PostgresOutbox, wake_at: Millis) {
         let pause_ms = u64::try_from(wake_at.since(clock::wall())).unwrap_or(0);
-        tracing::info!(database = %self.config.path.display(), seconds = pause_ms / 1_000, "the outbox is idle; sleeping");
+        tracing::info!(database = %self.config.location, seconds = pause_ms / 1_000, "the outbox is idle; sleeping");
 
-        outbox.state().is_asleep = true;
+        outbox.state().lock().is_asleep = true;
         tokio::select! {
             () = self.end.cancelled() => {}
             () = self.scheduler.wait_until_due() => {}
@@ -87,7 +87,7 @@ impl SourceTask {
             // The wall clock can jump ahead of the timer above, as after a suspend.
             () = wait_for_wall_clock(wake_at) => {}
         }
-        outbox.state().is_asleep = false;
+        outbox.state().lock().is_asleep = false;
 
         let woke_early = clock::wall() < wake_at;
         if woke_early {

@@ -11,7 +11,7 @@ use litepost::platform::descriptor_limit;
 use litepost_store::failpoint::closes_idle_files;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
-use crate::relay::config::{OutboxConfig, SourceConfig, UnpackedSourceConfig};
+use crate::relay::config::{OutboxConfig, SourceConfig};
 
 const OPEN_FILES_MAX: usize = 16;
 /// Those of the open files that only retry an unavailable destination.
@@ -107,15 +107,15 @@ impl TurnLimits {
     }
 
     /// Decides whether `sources` have to take turns. A failpoint can force them to.
-    pub(in crate::relay) fn count_files(&self, sources: &[UnpackedSourceConfig]) {
-        let closable_files = sources.iter().filter(|source| source.outbox.may_be_closed).count();
+    pub(in crate::relay) fn count_files(&self, sources: &[SourceConfig]) {
+        let closable_files = sources.iter().filter(|source| source.outbox.may_be_closed()).count();
         self.closable_files.store(closable_files, Ordering::Relaxed);
         self.files_take_turns.store(closable_files > OPEN_FILES_MAX || closes_idle_files(), Ordering::Relaxed);
     }
 
     /// The descriptor limit that allows the maximum number of warm files; `None` if all files can be open at once.
     pub(in crate::relay) fn descriptors_wanted(sources: &[SourceConfig]) -> Option<u64> {
-        let closable_files = sources.iter().filter(|source| source.may_be_closed()).count();
+        let closable_files = sources.iter().filter(|source| source.outbox.may_be_closed()).count();
         (closable_files > OPEN_FILES_MAX)
             .then_some(WARM_FILES_MAX as u64 * DESCRIPTORS_PER_FILE * WARM_DESCRIPTOR_DIVISOR)
     }
@@ -127,7 +127,7 @@ impl TurnLimits {
 
     /// A shared flag that is set while `outbox` has to take turns.
     pub(in crate::relay) fn takes_turns_flag(&self, outbox: &OutboxConfig) -> Arc<AtomicBool> {
-        if outbox.may_be_closed { Arc::clone(&self.files_take_turns) } else { Arc::default() }
+        if outbox.may_be_closed() { Arc::clone(&self.files_take_turns) } else { Arc::default() }
     }
 
     /// Whether there are more files than may be open.

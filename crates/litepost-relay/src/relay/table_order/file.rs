@@ -134,7 +134,8 @@ impl TableFile {
             return HashMap::new();
         }
 
-        let file_status = OutboxLocation::of(&self.path).store().read(|snapshot| status::read(snapshot, clock::wall()));
+        let file_status =
+            OutboxLocation::File(self.path.clone()).store().read(|snapshot| status::read(snapshot, clock::wall()));
         file_status
             .into_iter()
             .flat_map(|file_status| file_status.destinations)

@@ -1,7 +1,5 @@
 //! Uses a desk's destination without a relay, to see what `check --connect` finds and how a failure is classified.
 
-use std::sync::Arc;
-
 use litepost_core::pipeline::DeliveryOrder;
 use litepost_core::{Event, EventRef, Lane, LogChunk, Outcome, Seq, Unavailable, UnavailableKind};
 use litepost_relay::config::{Config, LoadPurpose};
@@ -50,7 +48,7 @@ pub(crate) fn assert_login_is_refused(desk: &Desk) {
     let outcomes = with_factory(desk, async |factory, context| {
         let event = Event { key: Some("k".into()), ..Event::new(Seq(1), "e-1", "orders", "1") };
         let events = vec![EventRef::new(&LogChunk::new(vec![event]), 0).unwrap()];
-        let batch = Batch { order: DeliveryOrder::InOrder, events, upcoming: Arc::default(), begin_until: None };
+        let batch = Batch { order: DeliveryOrder::InOrder, events, begin_until: None };
         match factory.connect(context).await {
             Ok(mut sink) => sink.deliver(&batch).await,
             Err(trouble) => vec![Outcome::Unavailable(trouble)],

@@ -1,7 +1,5 @@
 //! `combine_statements` turns combining off, and MariaDB stores the same values from literals as from bound parameters.
 
-use std::sync::Arc;
-
 use litepost_core::pipeline::DeliveryOrder;
 use litepost_core::{BindValue, Event, EventRef, Lane, LogChunk, Outcome, Seq, Statement};
 use litepost_relay::config::{Config, LoadPurpose};
@@ -36,7 +34,7 @@ async fn deliver(kind: &str, url: &str, combine: bool, origin: &str, statements:
     };
     let chunk = LogChunk::new((1..).zip(statements).map(event).collect());
     let events = (0..statements.len()).filter_map(|at| EventRef::new(&chunk, at)).collect();
-    let batch = Batch { order: DeliveryOrder::InOrder, events, upcoming: Arc::default(), begin_until: None };
+    let batch = Batch { order: DeliveryOrder::InOrder, events, begin_until: None };
     assert_eq!(sink.deliver(&batch).await, vec![Outcome::Delivered; statements.len()], "{origin}");
     sink.close().await;
 }

@@ -1,9 +1,8 @@
 //! What `litepost check --connect` asks of brokers, on real ones: what is there, what is missing, what is weaker; and
 //! that asking makes nothing.
 
-use litepost_core::{Lane, Ordering};
 use litepost_relay::config::{Config, LoadPurpose, VariableSources};
-use litepost_relay::sink::{LogPeek, SinkContext};
+use litepost_relay::sink::SinkContext;
 use litepost_testkit::conformance::{Desk, consume_with};
 use litepost_testkit::servers::{Kafka, Mosquitto, RabbitMq};
 
@@ -18,22 +17,10 @@ fn look(kind: &str, topics: &[&str], connection: &str) -> Vec<String> {
     let config = Config::load_with(&path, VariableSources::of([("A", "b")]), LoadPurpose::Deliver).unwrap();
     let destination = &config.apps[0].destinations[0];
     let context = SinkContext {
-        destination: destination.name.clone(),
         origin: "origin".into(),
-        epoch: 0,
-        lane: Lane { index: 0, count: 1 },
-        generation: 0,
-        former: [].into(),
-        settled_by_all: 0,
         slot: usize::MAX,
-        ordering: Ordering::Key,
-        token: 0,
-        deadline: std::time::Duration::from_secs(20),
-        batch_events: 500,
         topics: destination.topics.iter().filter(|topic| !topic.contains('*')).cloned().collect(),
-        acked: 0,
-        confirmed: 0,
-        log: LogPeek::default(),
+        ..SinkContext::for_check(destination.name.clone(), std::time::Duration::from_secs(20))
     };
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
     let found = runtime.block_on(destination.factory.inspect(&context)).unwrap();

@@ -1,6 +1,5 @@
 //! On every SQL destination, statements that share a batch and a connection have the effect that each has alone on a new one.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use litepost_core::pipeline::DeliveryOrder;
@@ -72,7 +71,7 @@ async fn deliver(sink: &mut dyn Sink, statements: &[Statement]) -> Vec<bool> {
     let (chunk, mut applied) = (LogChunk::new((1..).zip(statements).map(event).collect()), Vec::new());
     while applied.len() < statements.len() {
         let events = (applied.len()..statements.len()).filter_map(|at| EventRef::new(&chunk, at)).collect();
-        let batch = Batch { order: DeliveryOrder::InOrder, events, upcoming: Arc::default(), begin_until: None };
+        let batch = Batch { order: DeliveryOrder::InOrder, events, begin_until: None };
         let before = applied.len();
         let outcomes = sink.deliver(&batch).await;
         applied.extend(outcomes.iter().map_while(|outcome| match outcome {

@@ -1,6 +1,5 @@
 //! The tests of the system tier, which need servers, root or other programs.
 
-mod announced;
 pub(crate) mod brokers;
 #[cfg(all(feature = "mysql", feature = "postgres"))]
 mod combine_statements;

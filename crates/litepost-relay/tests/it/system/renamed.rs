@@ -1,6 +1,5 @@
 //! A renamed SQL destination stops, and continues after its state and its ledger have moved.
 
-use litepost::SqliteStore;
 use litepost_relay::config::{Config, LoadPurpose};
 use litepost_relay::relay::DrainOutcome;
 use litepost_relay::rename::{findings, rename};
@@ -49,12 +48,12 @@ async fn a_rename_applies_nothing_twice_even_if_it_is_interrupted() {
         let (file, to) = (&config.files()[0], &config.apps[0].destinations[0]);
         assert_eq!(findings(&config, to).await.len(), 1);
         stops_with(&desk, "litepost rename shop.wh store.warehouse").await;
-        let mut operator = Operator::open(&SqliteStore::new(&file.path), AuditAttribution::default()).unwrap();
+        let mut operator = Operator::open(&*file.location.store(), AuditAttribution::default()).unwrap();
         operator.begin_rename("shop.wh", "store.warehouse").unwrap();
         stops_with(&desk, "is not finished").await;
         let origin = desk.text("SELECT value FROM litepost_meta WHERE name = 'origin'");
         let old = litepost_relay::sink::LedgerSelector { origin, epoch: 1, destination: "shop.wh".into() };
-        to.factory.rename_ledger(&old, &to.name).await.unwrap();
+        to.factory.ledger().unwrap().rename(&old, &to.name).await.unwrap();
         stops_with(&desk, "is not finished").await;
         assert_eq!(target.rows("SELECT n FROM stock"), "1");
         rename(&mut operator, file, "shop.wh", to, false).await.unwrap();

@@ -1,7 +1,5 @@
 //! Statements that travel in one message: PostgreSQL and MariaDB must find in them what they find in each by itself.
 
-use std::sync::Arc;
-
 use litepost_core::pipeline::DeliveryOrder;
 use litepost_core::{BindValue, Event, EventRef, Lane, LogChunk, Outcome, Seq, Statement};
 use litepost_relay::sink::Batch;
@@ -179,7 +177,7 @@ async fn a_column_that_changes_its_type_is_written_in_the_new_one() {
         for _ in 0..2 {
             let chunk = LogChunk::new((next..next + 18).map(event).collect());
             let events: Vec<_> = (0..chunk.events().len()).filter_map(|at| EventRef::new(&chunk, at)).collect();
-            let batch = Batch { order: DeliveryOrder::InOrder, events, upcoming: Arc::default(), begin_until: None };
+            let batch = Batch { order: DeliveryOrder::InOrder, events, begin_until: None };
             assert_eq!(sink.deliver(&batch).await, vec![Outcome::Delivered; 18], "{change}");
             next += 18;
             assert_eq!(target.rows("SELECT DISTINCT x::bigint - n FROM stock"), (next - 10).to_string());

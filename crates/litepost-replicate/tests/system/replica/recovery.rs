@@ -1,12 +1,11 @@
 //! Restores, pruning and second writers never leave a wrong replica behind.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use litepost::SqliteStore;
 use litepost_core::pipeline::DeliveryOrder;
-use litepost_core::{Event, EventRef, Lane, LogChunk, Ordering, Outcome, Seq, UnavailableKind};
-use litepost_engine::sink::{Batch, LogPeek, Sink, SinkContext};
+use litepost_core::{Event, EventRef, LogChunk, Ordering, Outcome, Seq, UnavailableKind};
+use litepost_engine::sink::{Batch, Sink, SinkContext};
 use litepost_store::operations::{AuditAttribution, Operator};
 use rusqlite::Connection;
 use rusqlite::backup::Backup;
@@ -84,22 +83,12 @@ fn a_restored_source_is_refused_until_it_is_adopted() {
 
 fn context(token: i64) -> SinkContext {
     SinkContext {
-        destination: NAME.into(),
         origin: "".into(),
         epoch: 1,
-        lane: Lane::ONLY,
-        generation: 0,
-        former: Arc::default(),
-        settled_by_all: 0,
-        slot: 0,
         ordering: Ordering::Strict,
         token,
-        deadline: Duration::from_secs(60),
         batch_events: 1,
-        topics: Vec::new(),
-        acked: 0,
-        confirmed: 0,
-        log: LogPeek::default(),
+        ..SinkContext::for_check(NAME.into(), Duration::from_secs(60))
     }
 }
 
@@ -108,7 +97,7 @@ async fn deliver(pair: &Pair, sink: &mut dyn Sink) -> Outcome {
     let seq = Seq(number(&pair.app, "SELECT max(seq) FROM litepost_outbox"));
     let chunk = LogChunk::with_gaps(vec![Event::new(seq, "id", "$litepost.rows", "")], Seq::ZERO);
     let events = vec![EventRef::new(&chunk, 0).unwrap()];
-    let batch = Batch { order: DeliveryOrder::InOrder, events, upcoming: Arc::default(), begin_until: None };
+    let batch = Batch { order: DeliveryOrder::InOrder, events, begin_until: None };
     sink.deliver(&batch).await.remove(0)
 }
 

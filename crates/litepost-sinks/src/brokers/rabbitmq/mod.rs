@@ -23,6 +23,7 @@ use litepost_connect::hidden::{Redacted, SecretUrl};
 use litepost_connect::url_options::UrlOptions;
 use litepost_connect::{defaults, settings};
 use litepost_core::{EventRef, Rejection, Unavailable};
+use litepost_engine::sink::SinkCapabilities;
 use serde::Deserialize;
 
 use crate::inspect::InspectionFinding;
@@ -231,8 +232,8 @@ fn uri(url: &str) -> Option<AMQPUri> {
 }
 
 impl SinkFactory for Factory {
-    fn survives_outages(&self) -> bool {
-        true
+    fn capabilities(&self) -> SinkCapabilities {
+        SinkCapabilities { survives_outages: true, ..SinkCapabilities::default() }
     }
 
     fn preview(&self, event: &EventRef, origin: &Arc<str>) -> Result<DeliveryPreview, Rejection> {

@@ -68,7 +68,7 @@ struct SlotState {
 
 /// The key of a slot's state.
 fn slot_key(context: &SinkContext, tag: HashTag) -> String {
-    format!("{STATE}{{{tag}}}:{}:{}:{}", context.state_name(), context.origin, context.epoch)
+    format!("{STATE}{{{tag}}}:{}:{}:{}", context.state_name, context.origin, context.epoch)
 }
 
 fn describe_slot_loss(settings: &Settings, context: &SinkContext, tag: HashTag) -> String {

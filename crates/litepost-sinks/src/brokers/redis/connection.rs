@@ -225,7 +225,7 @@ async fn inherit(
     former: &mut FormerEntries,
 ) -> Result<(), Unavailable> {
     let is_pending = |(generation, head): (i64, Seq)| generation == context.generation && head.0 > context.acked;
-    if !context.lineage().failed_over_in(context.epoch - 1) || !context.lineage().adopted.is_some_and(is_pending) {
+    if !context.lineage.failed_over_in(context.epoch - 1) || !context.lineage.adopted.is_some_and(is_pending) {
         return Ok(());
     }
     let earlier = SinkContext { epoch: context.epoch - 1, ..context.clone() };
@@ -277,7 +277,7 @@ fn unreadable(error: &str) -> Unavailable {
 
 /// Key of a lane's state.
 pub(super) fn state_of(context: &SinkContext, generation: i64, lane: u32) -> String {
-    format!("{STATE}{}:{}:{}:{generation}:{lane}", context.state_name(), context.origin, context.epoch)
+    format!("{STATE}{}:{}:{}:{generation}:{lane}", context.state_name, context.origin, context.epoch)
 }
 
 /// Takes the lanes of earlier splits, so that whoever held them adds nothing more, and learns how far they are.

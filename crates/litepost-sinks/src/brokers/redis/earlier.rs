@@ -20,7 +20,7 @@ pub(super) async fn find_loss(
     connection: &mut (impl ConnectionLike + Send),
 ) -> Result<Option<(i64, String)>, Unavailable> {
     // The lineage is the outbox's history of epochs. Its carryover is what the server confirmed in an earlier one.
-    let lineage = context.lineage();
+    let lineage = &*context.lineage;
     // The check applies only until the server has confirmed something in this epoch.
     let Some(carryover) = lineage.carried_over.as_ref().filter(|_| context.confirmed == 0) else { return Ok(None) };
 

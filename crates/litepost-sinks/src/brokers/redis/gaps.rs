@@ -67,7 +67,7 @@ pub(super) async fn read(
 
 /// The positions up to `watermark` whose events were certainly added in order. An earlier filter may have skipped an event.
 pub(super) fn added(context: &SinkContext, gaps: &LaneGaps, watermark: Seq) -> SeqRanges {
-    recovery::complement(&gaps.ranges, context.lineage().filter_changed_at.0, watermark.0)
+    recovery::complement(&gaps.ranges, context.lineage.filter_changed_at.0, watermark.0)
 }
 
 /// Stores the gaps that the batch leaves: positions that the watermark passes without adding their events to a stream.
@@ -102,7 +102,7 @@ pub(super) async fn check_and_store_gaps(
             // An event in a gap may have been added out of order (`alone`), or under a former lane assignment.
             let was_added = claim.alone.contains(&seq) || claim.former.added(event, batch.order);
             // After a failover, which may lose the outbox's record of passed events, inexact gaps count too.
-            let trusts_gaps = seq > exact_after || context.lineage().failed_over_in(context.epoch);
+            let trusts_gaps = seq > exact_after || context.lineage.failed_over_in(context.epoch);
             if trusts_gaps && !was_added && claim.gaps.ranges.contains(seq) {
                 return Err(recovery::refuse(context, &LedgerConflict::Passed { seq: seq.0 }));
             }

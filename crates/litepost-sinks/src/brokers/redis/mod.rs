@@ -24,6 +24,7 @@ use futures_util::future::BoxFuture;
 use litepost_connect::hidden::{Redacted, SecretUrl};
 use litepost_connect::{defaults, settings};
 use litepost_core::{EventRef, Rejection, Unavailable};
+use litepost_engine::sink::SinkCapabilities;
 use secrecy::SecretString;
 use serde::Deserialize;
 
@@ -226,13 +227,9 @@ impl SinkFactory for Factory {
         })
     }
 
-    /// The position remembered by the server is one per lane.
-    fn needs_watermark(&self) -> bool {
-        true
-    }
-
-    fn remembers(&self) -> bool {
-        true
+    fn capabilities(&self) -> SinkCapabilities {
+        // The server remembers one position per lane.
+        SinkCapabilities { needs_watermark: true, remembers: true, ..SinkCapabilities::default() }
     }
 }
 

@@ -21,6 +21,7 @@ use litepost_core::pipeline::DeliveryOrder;
 use litepost_core::{
     DeliveryStop, EventRef, Ordering, Outcome, Rejection, Seq, StopReason, Unavailable, UnavailableKind, line_hash,
 };
+use litepost_engine::sink::SinkCapabilities;
 use parking_lot::Mutex;
 use serde::Deserialize;
 
@@ -112,7 +113,7 @@ impl SinkFactory for Factory {
 
     fn connect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Box<dyn Sink>, Unavailable>> {
         Box::pin(async move {
-            let run = format!("{} {} {}", context.epoch, context.restarts(), context.state_name());
+            let run = format!("{} {} {}", context.epoch, context.restarts, context.state_name);
             let lane = format!("{} {} {}", context.generation, context.lane.index, context.ordering.as_str());
             let writer = LineAuthor::of(&context.origin, &run, &lane);
             let open = shared(&self.path, &context.destination);
@@ -161,13 +162,9 @@ impl SinkFactory for Factory {
         })
     }
 
-    /// A file has one end: batches side by side would only wait for one another.
-    fn needs_watermark(&self) -> bool {
-        true
-    }
-
-    fn is_exclusive(&self) -> bool {
-        true
+    fn capabilities(&self) -> SinkCapabilities {
+        // A file has one end: batches side by side would only wait for one another.
+        SinkCapabilities { needs_watermark: true, is_exclusive: true, ..SinkCapabilities::default() }
     }
 }
 

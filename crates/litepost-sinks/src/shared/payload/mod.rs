@@ -156,7 +156,7 @@ impl PayloadStages {
         }
         // Half of the time that is left.
         let begin_until = batch.begin_until.map(|until| until + began.elapsed() / 2);
-        Ok(Some(Batch { order: batch.order, events, upcoming: Arc::default(), begin_until }))
+        Ok(Some(Batch { order: batch.order, events, begin_until }))
     }
 
     /// The event to send, and the payload that must be stored first.

@@ -9,12 +9,13 @@ use std::collections::HashMap;
 
 use futures_util::future::BoxFuture;
 use litepost_core::{BindValue, Rejection, Unavailable, UnavailableKind};
+use litepost_engine::WriterHandle;
 use litepost_sql::SqlFault;
 use litepost_sql::dialect::{ArgumentShape, Dialect, ORIGIN_COLUMN, SEQ_COLUMN, translate};
 
 use super::session::{InternalStatement, QueryRows, SqlSession};
 use super::takeover::SqloutboxTakeover;
-use crate::sink::{LogPeek, SinkContext};
+use crate::sink::SinkContext;
 
 /// The operations needed to prepare a table. SQLite's connection stays on its own thread and need not be [`Send`].
 pub(crate) trait SchemaConnection {
@@ -72,7 +73,7 @@ pub(crate) struct OutboxSeqNumbering {
     /// Whose numbers they are: the outbox file and its incarnation.
     origin: String,
     bases: HashMap<String, i64>,
-    log: LogPeek,
+    writer: Option<WriterHandle>,
     /// The numbers that sqloutbox has written.
     pub(crate) takeover: SqloutboxTakeover,
 }
@@ -82,7 +83,7 @@ impl OutboxSeqNumbering {
         Self {
             origin: format!("{}:{}", context.origin, context.epoch),
             bases: HashMap::new(),
-            log: context.log.clone(),
+            writer: context.writer.clone(),
             takeover: SqloutboxTakeover::default(),
         }
     }
@@ -119,7 +120,9 @@ impl OutboxSeqNumbering {
         complete(target, &names, columns, auto_schema).await?;
         self.sole_owner(target, &names).await?;
         let base = self.base(target, &names, auto_schema).await?;
-        self.log.record_base(table, base);
+        if let Some(writer) = &self.writer {
+            writer.record_base(table, base);
+        }
         self.bases.insert(table.to_owned(), base);
         Ok(())
     }

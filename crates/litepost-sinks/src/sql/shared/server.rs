@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use litepost_core::{Unavailable, UnavailableKind};
-use litepost_engine::extra::ExtraSettings;
 use litepost_engine::recovery::Ledger;
+use litepost_engine::sink::SinkCapabilities;
 use litepost_sql::TimeLimits;
 
 use super::{SqlSession, SqlSinkOptions, TimeoutTracker, engine, inspect, read_ledger, rename};
 use crate::inspect::InspectionFinding;
-use crate::sink::{LedgerRow, LedgerSelector, Sink, SinkContext, SinkFactory};
+use crate::sink::{LedgerAccess, LedgerSelector, Sink, SinkContext, SinkFactory};
 
 /// What differs between database servers.
 pub(crate) trait ServerBackend: Send + Sync + 'static {
@@ -52,11 +52,16 @@ pub(crate) async fn within<T>(
 }
 
 pub(crate) fn factory(server: impl ServerBackend, options: SqlSinkOptions) -> Arc<dyn SinkFactory> {
-    Arc::new(Factory { timeout: server.limits().batch, server, options, timeout_tracker: TimeoutTracker::default() })
+    Arc::new(Factory {
+        timeout: server.limits().batch,
+        server: Arc::new(server),
+        options,
+        timeout_tracker: TimeoutTracker::default(),
+    })
 }
 
 struct Factory<S> {
-    server: S,
+    server: Arc<S>,
     options: SqlSinkOptions,
     timeout: Duration,
     timeout_tracker: TimeoutTracker,
@@ -70,33 +75,10 @@ impl<S: ServerBackend> SinkFactory for Factory<S> {
         })
     }
 
-    fn whole_ledger<'a>(
-        &'a self,
-        selector: &'a LedgerSelector,
-        with_events: bool,
-    ) -> BoxFuture<'a, Result<Option<Ledger>, Unavailable>> {
-        Box::pin(async move {
-            if !self.options.keeps_ledger() {
-                return Ok(None);
-            }
-
-            let read_only = true;
-            let mut session = self.server.open_session(read_only).await?;
-            let result = tokio::time::timeout(self.timeout, read_ledger(&mut session, selector, with_events)).await;
-            session.close().await;
-            result.unwrap_or_else(|_| Err(engine::late(self.timeout))).map(Some)
-        })
-    }
-
-    fn ledger<'a>(
-        &'a self,
-        selector: &'a LedgerSelector,
-    ) -> BoxFuture<'a, Result<Option<Vec<LedgerRow>>, Unavailable>> {
-        Box::pin(async move {
-            let with_events = true;
-            let ledger = self.whole_ledger(selector, with_events).await?;
-            Ok(ledger.map(|ledger| ledger.summary(selector.epoch)))
-        })
+    fn ledger(&self) -> Option<Arc<dyn LedgerAccess>> {
+        self.options
+            .keeps_ledger()
+            .then(|| Arc::new(ServerLedger { server: Arc::clone(&self.server), timeout: self.timeout }) as _)
     }
 
     fn inspect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Vec<InspectionFinding>, Unavailable>> {
@@ -108,29 +90,43 @@ impl<S: ServerBackend> SinkFactory for Factory<S> {
         })
     }
 
-    fn rename_ledger<'a>(&'a self, from: &'a LedgerSelector, to: &'a str) -> BoxFuture<'a, Result<(), Unavailable>> {
+    fn capabilities(&self) -> SinkCapabilities {
+        let keeps_ledger = self.options.keeps_ledger();
+        SinkCapabilities {
+            needs_watermark: keeps_ledger,
+            remembers: keeps_ledger,
+            batches_at_once: if keeps_ledger { S::BATCHES_AT_ONCE } else { 1 },
+            is_sql_server: true,
+            ..SinkCapabilities::default()
+        }
+    }
+}
+
+struct ServerLedger<S> {
+    server: Arc<S>,
+    timeout: Duration,
+}
+
+impl<S: ServerBackend> LedgerAccess for ServerLedger<S> {
+    fn read<'a>(
+        &'a self,
+        selector: &'a LedgerSelector,
+        with_events: bool,
+    ) -> BoxFuture<'a, Result<Ledger, Unavailable>> {
+        Box::pin(async move {
+            let read_only = true;
+            let mut session = self.server.open_session(read_only).await?;
+            let result = tokio::time::timeout(self.timeout, read_ledger(&mut session, selector, with_events)).await;
+            session.close().await;
+            result.unwrap_or_else(|_| Err(engine::late(self.timeout)))
+        })
+    }
+
+    fn rename<'a>(&'a self, from: &'a LedgerSelector, to: &'a str) -> BoxFuture<'a, Result<(), Unavailable>> {
         Box::pin(async move {
             let read_only = false;
             let session = self.server.open_session(read_only).await?;
             rename::rename(session, from, to, self.timeout).await
         })
-    }
-
-    fn needs_watermark(&self) -> bool {
-        self.options.keeps_ledger()
-    }
-
-    fn remembers(&self) -> bool {
-        self.options.keeps_ledger()
-    }
-
-    fn extra_settings(&self) -> ExtraSettings {
-        let mut settings = ExtraSettings::default();
-        settings.is_sql_server = true;
-        settings
-    }
-
-    fn batches_at_once(&self) -> usize {
-        if self.options.keeps_ledger() { S::BATCHES_AT_ONCE } else { 1 }
     }
 }

@@ -20,6 +20,7 @@ use futures_util::future::BoxFuture;
 use litepost_core::pipeline::DeliveryOrder;
 use litepost_core::{AppliedEvents, EventRef, Outcome, Seq, Unavailable, UnavailableKind};
 use litepost_engine::recovery::Ledger;
+use litepost_engine::sink::SinkCapabilities;
 use litepost_sql::ledger::records::LedgerGauge;
 use litepost_sql::sqlite::{Database, url_warnings};
 use rusqlite::InterruptHandle;
@@ -30,7 +31,7 @@ use super::shared::timeouts::{LaneTimeouts, trial_limit, was_stopped};
 use super::shared::{SqlSinkOptions, TimeoutTracker};
 use crate::inspect::InspectionFinding;
 use crate::sink::{
-    Batch, LedgerRow, LedgerSelector, Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType,
+    Batch, LedgerAccess, LedgerSelector, Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType,
 };
 use crate::warning;
 
@@ -98,39 +99,40 @@ impl SinkFactory for Factory {
         })
     }
 
-    /// The ledger's watermark follows the batches of a lane, one after the other. (SQLite has one writer anyway.)
-    fn needs_watermark(&self) -> bool {
-        true
+    fn capabilities(&self) -> SinkCapabilities {
+        // The ledger's watermark follows the batches of a lane, one after the other. (SQLite has one writer anyway.)
+        SinkCapabilities {
+            needs_watermark: true,
+            remembers: self.settings.options.keeps_ledger(),
+            ..SinkCapabilities::default()
+        }
     }
 
-    fn rename_ledger<'a>(&'a self, from: &'a LedgerSelector, to: &'a str) -> BoxFuture<'a, Result<(), Unavailable>> {
-        let (path, from, to) = (self.settings.database.path.clone(), from.clone(), to.to_owned());
-        Box::pin(async move { blocking(move || ledger::rename(&path, &from, &to)).await })
+    fn ledger(&self) -> Option<Arc<dyn LedgerAccess>> {
+        self.settings.options.keeps_ledger().then(|| Arc::new(FileLedger(self.settings.database.clone())) as _)
     }
+}
 
-    fn remembers(&self) -> bool {
-        self.settings.options.keeps_ledger()
-    }
+struct FileLedger(Database);
 
-    fn whole_ledger<'a>(
+impl LedgerAccess for FileLedger {
+    fn read<'a>(
         &'a self,
-        who: &'a LedgerSelector,
+        selector: &'a LedgerSelector,
         with_events: bool,
-    ) -> BoxFuture<'a, Result<Option<Ledger>, Unavailable>> {
+    ) -> BoxFuture<'a, Result<Ledger, Unavailable>> {
         Box::pin(async move {
-            if !self.settings.options.keeps_ledger() {
-                return Ok(None);
+            let (path, selector) = (self.0.path.clone(), selector.clone());
+            if self.0.create && !path.exists() {
+                return Ok(Ledger::default());
             }
-            let (path, who) = (self.settings.database.path.clone(), who.clone());
-            if self.settings.database.create && !path.exists() {
-                return Ok(Some(Ledger::default()));
-            }
-            blocking(move || session::read_ledger(&path, &who, with_events).map(Some)).await
+            blocking(move || session::read_ledger(&path, &selector, with_events)).await
         })
     }
 
-    fn ledger<'a>(&'a self, who: &'a LedgerSelector) -> BoxFuture<'a, Result<Option<Vec<LedgerRow>>, Unavailable>> {
-        Box::pin(async move { Ok(self.whole_ledger(who, true).await?.map(|ledger| ledger.summary(who.epoch))) })
+    fn rename<'a>(&'a self, from: &'a LedgerSelector, to: &'a str) -> BoxFuture<'a, Result<(), Unavailable>> {
+        let (path, from, to) = (self.0.path.clone(), from.clone(), to.to_owned());
+        Box::pin(async move { blocking(move || ledger::rename(&path, &from, &to)).await })
     }
 }
 
@@ -199,7 +201,7 @@ impl Sink for SqliteSink {
             };
             let Some(at) = only else { return self.apply(batch, None).await };
             let event = &batch.events[at];
-            let alone = Batch { events: vec![event.clone()], upcoming: Arc::default(), ..*batch };
+            let alone = Batch { events: vec![event.clone()], ..*batch };
             let limit = self.timeouts.is_suspect(event).then_some(self.limit);
             let outcome = self.apply(&alone, limit).await.pop().unwrap_or(Outcome::Deferred);
             if batch.events.len() > 1 && matches!(&outcome, Outcome::Rejected(rejection) if !was_stopped(rejection)) {

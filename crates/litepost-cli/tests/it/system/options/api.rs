@@ -4,10 +4,9 @@
 
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
-use std::sync::Arc;
 
 use litepost_relay::config::{Config, LoadPurpose};
-use litepost_relay::relay::{RelayConfig, SourceConfig};
+use litepost_relay::relay::RelayConfig;
 use litepost_testkit::cli::Project;
 use litepost_web::{AdminListener, AdminState, ConfigView, MetricsRecorder, ServedOutbox};
 use serde_json::{Map, Value};
@@ -29,14 +28,7 @@ impl HttpApi {
     }
 
     fn admin_state(&self) -> AdminState {
-        let to_served_outbox = |source: &SourceConfig| ServedOutbox {
-            path: source.path.clone(),
-            destinations: source.destinations.iter().map(|destination| Arc::clone(&destination.name)).collect(),
-            routing: Arc::new([]),
-            freshness_ms: Arc::new([]),
-        };
-        let shown = ConfigView::new(self.relay.sources.iter().map(to_served_outbox).collect(), "");
-        shown.set_details(&self.relay);
+        let shown = ConfigView::new(self.relay.sources.iter().map(ServedOutbox::of).collect(), "");
         AdminState { shown, token: None, freshness_ms: 60_000, version: String::new(), recorder: self.recorder.clone() }
     }
 }

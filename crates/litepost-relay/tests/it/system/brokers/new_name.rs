@@ -1,6 +1,5 @@
 //! A broker that removes duplicates still recognises earlier events after its destination is renamed.
 
-use litepost::SqliteStore;
 use litepost_relay::config::{Config, LoadPurpose};
 use litepost_relay::rename::rename;
 use litepost_store::operations::{AuditAttribution, Operator};
@@ -15,7 +14,7 @@ pub(super) fn rename_after_a_crash(desk: &Desk, from: &str, to: &str) -> String 
     std::fs::write(&path, old.replace(&format!("sink.{from}]"), &format!("sink.{to}]"))).unwrap();
     let config = Config::load(&path, LoadPurpose::Deliver).unwrap();
     let (file, to, from) = (&config.files()[0], &config.apps[0].destinations[0], format!("shop.{from}"));
-    let mut operator = Operator::open(&SqliteStore::new(&file.path), AuditAttribution::default()).unwrap();
+    let mut operator = Operator::open(&*file.location.store(), AuditAttribution::default()).unwrap();
     tokio::runtime::Runtime::new().unwrap().block_on(rename(&mut operator, file, &from, to, false)).unwrap();
     old
 }

@@ -69,9 +69,7 @@ impl Writer {
         }
         let chunk = LogChunk::new(events);
         let events = (0..steps.len()).filter_map(|at| EventRef::new(&chunk, at)).collect();
-        self.sink
-            .deliver(&Batch { order: DeliveryOrder::InOrder, events, upcoming: Arc::default(), begin_until: None })
-            .await
+        self.sink.deliver(&Batch { order: DeliveryOrder::InOrder, events, begin_until: None }).await
     }
 
     async fn deliver(&mut self, steps: &[Step]) {

@@ -1,7 +1,5 @@
 //! What a rejection costs: it ends a turn of retries, and its rollback is not awaited.
 
-use std::sync::Arc;
-
 use litepost_core::pipeline::DeliveryOrder;
 use litepost_core::{BindValue, Event, EventRef, LogChunk, Outcome, Seq, Statement};
 use litepost_relay::sink::Batch;
@@ -32,7 +30,7 @@ async fn retry_turns(writer: &mut Writer, rows: &[(&str, &str, i64)]) -> Vec<Str
 
     let mut turns = Vec::new();
     while !events.is_empty() && turns.len() < rows.len() {
-        let batch = Batch { order: DeliveryOrder::OutOfOrder, events, upcoming: Arc::default(), begin_until: None };
+        let batch = Batch { order: DeliveryOrder::OutOfOrder, events, begin_until: None };
         let outcomes = writer.sink.deliver(&batch).await;
         let symbols = outcomes.iter().map(|outcome| match outcome {
             Outcome::Delivered => '+',

@@ -1,0 +1,47 @@
+//! The settings that the configuration gives a destination or an outbox, whatever the destination's type.
+
+use std::sync::Arc;
+
+use crate::table_gate::TableOrder;
+use crate::transform::EventTransform;
+
+/// What a relay does with an outbox that was moved, restored or copied.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum OnCopy {
+    /// It waits for an operator.
+    #[default]
+    Stop,
+    /// It adopts the outbox, which has taken the original's place.
+    Continue,
+    /// It makes the copy an independent outbox, and skips the pending events.
+    New,
+}
+
+/// The meaning of `start`, beyond its position, for a sink without a ledger.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SuccessionPolicy {
+    /// `start` is omitted.
+    Unspecified,
+    /// `start = "continue"`.
+    Continue,
+}
+
+/// The settings of a destination that its pipeline does not hold.
+#[derive(Clone, Debug, Default)]
+pub struct DestinationSettings {
+    /// The name of the outbox file, if a `database` pattern has matched it.
+    pub tenant: Option<Arc<str>>,
+    /// Whether the outbox is a table's file in a `db_dir`.
+    pub is_table: bool,
+    /// `ordering = "keyed"`: events without a key are not ordered.
+    pub is_keyed: bool,
+    /// For a sink without a ledger, a stable hash of its type, `start` and address.
+    pub receiver: Option<String>,
+    /// `None` if that sink has another `start`.
+    pub succession: Option<SuccessionPolicy>,
+    /// A sink's `where` and `body`.
+    pub transform: Option<Arc<dyn EventTransform>>,
+    /// Set if the tables of a `db_dir` wait for each other.
+    pub table_order: Option<TableOrder>,
+}
