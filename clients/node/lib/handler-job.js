@@ -1,5 +1,4 @@
 // What the handler's process does with the options of the job in one call.
-// A current relay gets them before the job runs. For an earlier one, they change the answer to an exception.
 "use strict";
 
 /** @typedef {import("./job-options.js").AttemptOptions} AttemptOptions */
@@ -14,14 +13,12 @@ function warnOnce(message) {
   warnings.add(message);
 }
 
+/** Sends a job's options to the relay before the job runs. */
 class JobCall {
-  /** @type {AttemptOptions | undefined} */
-  #optionsForException;
-
   /**
    * @param {EventName | undefined} event that of the call, unless it has a list
    * @param {number} attempt
-   * @param {((options: AttemptOptions) => void) | undefined} send undefined if the relay does not take a job's options
+   * @param {(options: AttemptOptions) => void} send
    */
   constructor(event, attempt, send) {
     this.event = event;
@@ -37,26 +34,9 @@ class JobCall {
     // The relay would apply them to all that the call does.
     if (this.event?.id !== event.id || this.event.type !== event.type) {
       warnOnce("a job's retries and uniqueness are ignored, because the handler was called for something else");
-    } else if (this.send) {
-      this.send(forAttempt(this.attempt));
     } else {
-      this.#optionsForException = forAttempt(this.attempt);
-      warnOnce(
-        "this relay runs every enqueue of a unique job, and applies a job's own retries only to exceptions " +
-          "and within the sink's max_attempts; upgrade it",
-      );
+      this.send(forAttempt(this.attempt));
     }
-  }
-
-  /**
-   * The fields of a rejection that express the job's own retries to an earlier relay; undefined if it needs none.
-   * @returns {{ permanent: true } | { code: string, retry_after_ms: number } | {} | undefined}
-   */
-  rejectionFields() {
-    const { max_attempts: maxAttempts, retry_delay_ms: delayMs } = this.#optionsForException ?? {};
-    if (maxAttempts !== undefined && this.attempt >= maxAttempts) return { permanent: true };
-    if (delayMs !== undefined) return { code: "retry_requested", retry_after_ms: delayMs };
-    return maxAttempts === undefined ? undefined : {};
   }
 }
 

@@ -12,6 +12,7 @@ const path = require("node:path");
 const { test } = require("node:test");
 const { inspect } = require("node:util");
 const { isConnectFailure } = require("../lib/handler-outage.js");
+const { project } = require("./support.js");
 
 const BIN = path.resolve(process.env.LITEPOST_BIN ?? path.join(__dirname, "../../../target/debug/litepost"));
 // For tests that wait for a timeout. The same setting limits the start of a process, which is slow on a busy machine.
@@ -391,4 +392,19 @@ test("a batch is narrowed to its bad events, in order", (t) => {
   app.drain();
   assert.equal(fs.readFileSync(app.file("batches"), "utf8"), "a1,b1 retry2 ");
   assert.deepEqual(app.dead(), ["Permanent|permanent|1"]);
+});
+
+test("a relay without job_options is refused before the handler is imported", (t) => {
+  const app = project(t);
+  app.link();
+  app.write("handlers.js", 'console.log("imported"); exports.handle = () => {};');
+  const options = { handler: "./handlers.js:handle", revision: 2, concurrent: false, detect_outages: true };
+  const input = `${JSON.stringify({ hello: { protocol: 1, options } })}\n`;
+
+  const command = ["-e", "require('litepost/handler').serve()"];
+  const host = spawnSync(process.execPath, command, { cwd: app.dir, input, encoding: "utf8" });
+
+  const error = "the application's litepost package requires a relay of version 0.1.8 or later; upgrade the relay";
+  assert.deepEqual(JSON.parse(host.stdout), { error });
+  assert.deepEqual([host.status, host.stderr], [1, ""]);
 });

@@ -1,10 +1,7 @@
-// A job's own retries and uniqueness: at its definition, under the real relay, and under one that does not know them.
+// A job's own retries and uniqueness: at its definition, and under the real relay.
 "use strict";
 
 const assert = require("node:assert/strict");
-const { spawn } = require("node:child_process");
-const { once } = require("node:events");
-const readline = require("node:readline");
 const { test } = require("node:test");
 const { defineJobs, migrate } = require("litepost");
 const { open } = require("./support.js");
@@ -140,31 +137,4 @@ test("options do not apply to a handler that runs other jobs", async (t) => {
 test("one job as the handler gets a warning", async (t) => {
   assert.match(await shop(t, "mail").litepost("check", "--connect"), /the handler is one job/);
   assert.doesNotMatch(await shop(t, "copy").litepost("check", "--connect"), /the handler is one job/);
-});
-
-test("for an earlier relay, the host applies the retries and warns once", async (t) => {
-  const host = spawn(process.execPath, ["-e", "require('litepost/handler').serve()"], { cwd: shop(t, "jobs").dir });
-  t.after(() => host.kill("SIGKILL"));
-  const output = host.stderr.setEncoding("utf8").toArray();
-  const lines = readline.createInterface(host.stdout)[Symbol.asyncIterator]();
-  const ask = async (message) => {
-    host.stdin.write(`${JSON.stringify(message)}\n`);
-    return JSON.parse((await lines.next()).value);
-  };
-
-  await ask({ hello: { options: { handler: "./shop.js:jobs", revision: 2, detect_outages: true } } });
-  for (const [type, attempt, expected] of [
-    ["refused", 1, ["retry_requested", false, 0]],
-    ["refused", 2, ["Error", true, undefined]],
-    ["asks", 1, ["retry_requested", false, 0]],
-    ["asks", 3, ["retry_requested", true, 0]],
-    ["givesUp", 1, ["Permanent", true, undefined]],
-  ]) {
-    const [outcome] = (await ask({ batch: 1, attempt, events: [{ id: "a", type, payload: {} }] })).outcomes;
-    assert.deepEqual([outcome.code, outcome.permanent, outcome.retry_after_ms], expected);
-  }
-
-  host.stdin.end();
-  await once(host, "exit");
-  assert.equal((await output).join("").split("upgrade it").length, 2);
 });

@@ -246,3 +246,16 @@ def test_a_host_that_knows_no_batches_gets_none(site: Site) -> None:
     ready = json.dumps({"ready": {"protocol": 1, "revision": 2}})
     (site.folder / "litepost/_handler_host.py").write_text(f"input(); print('{ready}', flush=True); open(0).read()")
     assert "connection.batch requires a newer litepost package" in site.litepost("check", "--connect").stdout
+
+
+def test_a_relay_without_job_options_is_refused_before_the_handler_is_imported(tmp_path: Path) -> None:
+    (tmp_path / "handlers.py").write_text(HANDLERS)
+    options = {"handler": "handlers:handle", "revision": 2, "concurrent": False, "detect_outages": True}
+    hello = json.dumps({"hello": {"protocol": 1, "options": options}}) + "\n"
+
+    command = [sys.executable, "-m", "litepost._handler_host"]
+    host = subprocess.run(command, cwd=tmp_path, input=hello, capture_output=True, text=True, timeout=120)
+
+    error = "the application's litepost package requires a relay of version 0.1.8 or later; upgrade the relay"
+    assert json.loads(host.stdout) == {"error": error}
+    assert (host.returncode, host.stderr) == (1, "")

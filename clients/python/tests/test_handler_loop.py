@@ -86,7 +86,7 @@ class Host:
         (folder / "jobs.py").write_text(HANDLER)
         command = [sys.executable, "-B", "-m", "litepost._handler_host"]
         self.process = subprocess.Popen(command, cwd=folder, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0)
-        self.send({"hello": {"options": {"handler": "jobs:work", "revision": 2, "concurrent": is_shared}}})
+        self.send({"hello": {"options": {"handler": "jobs:work", "job_options": True, "concurrent": is_shared}}})
         assert "ready" in self.receive()
 
     def send(self, *messages):
@@ -97,7 +97,7 @@ class Host:
 
     def batch(self, payload):
         self.calls += 1
-        return {"batch": self.calls, "events": [{"id": str(self.calls), "payload": payload}]}
+        return {"batch": self.calls, "attempt": 1, "events": [{"id": str(self.calls), "payload": payload}]}
 
     def result(self):
         [outcome] = self.receive()["outcomes"]

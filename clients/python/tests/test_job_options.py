@@ -1,8 +1,6 @@
-"""A job's own retries and uniqueness: at its definition, under the real relay, and under one that does not know them."""
+"""A job's own retries and uniqueness: at its definition, and under the real relay."""
 
 import json
-import subprocess
-import sys
 import time
 import warnings
 from datetime import timedelta
@@ -209,33 +207,3 @@ def test_one_job_as_the_handler_gets_a_warning(site):
         site.configure("ordering = 'keyed'", function=function)
 
         assert ("the handler is one job" in site.cli("check", "--connect")) == is_warned
-
-
-def test_for_an_earlier_relay_the_host_applies_the_retries_and_warns_once(tmp_path):
-    (tmp_path / "jobs.py").write_text(JOBS)
-    hello = {"hello": {"options": {"handler": "jobs:jobs", "revision": 2, "detect_outages": True}}}
-    calls = [("refused", 1), ("refused", 2), ("asks", 1), ("asks", 3), ("gives_up", 1)]
-
-    command = [sys.executable, "-m", "litepost._handler_host"]
-    pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
-    with subprocess.Popen(command, cwd=tmp_path, text=True, **pipes) as host:
-
-        def ask(message):
-            print(json.dumps(message), file=host.stdin, flush=True)
-            return json.loads(host.stdout.readline())
-
-        ask(hello)
-        outcomes = [
-            ask({"batch": number, "attempt": attempt, "events": [{"type": name, "payload": {}}]})["outcomes"][0]
-            for number, (name, attempt) in enumerate(calls, 1)
-        ]
-        _, output = host.communicate()
-
-    assert [(each["code"], each["permanent"], each.get("retry_after_ms")) for each in outcomes] == [
-        ("retry_requested", False, 0),
-        ("ConnectionRefusedError", True, None),
-        ("retry_requested", False, 0),
-        ("retry_requested", True, 0),
-        ("Permanent", True, None),
-    ]
-    assert output.count("upgrade it") == 1
