@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import codecs
+import json
 import re
 from collections.abc import Mapping
 from pathlib import Path
@@ -23,8 +23,7 @@ def read(path: Path, environment: Mapping[str, str]) -> dict[str, str]:
     if not path.is_file():
         return {}
     data = path.read_bytes()
-    encoding = "utf-16" if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8"
-    text = re.sub(r"\r\n?", "\n", data.decode(encoding, "replace")).lstrip("\ufeff") + "\n"
+    text = re.sub(r"\r\n?", "\n", data.decode(json.detect_encoding(data), "replace")) + "\n"
     found: dict[str, str | None] = {}
     position = 0
     while position < len(text):
