@@ -15,7 +15,7 @@ import pytest
 
 import litepost
 from litepost import Json, encode_statement
-from litepost.host import decode_args
+from litepost._writer.entry import decode_args
 
 WRITER = """
 import sqlite3
@@ -73,7 +73,7 @@ class Spoken:
             {"id": id_, "seq": seq, "topic": "t", "type": "sql", "payload": json.loads(encode_statement(sql, args))}
             for seq, (id_, (sql, args)) in enumerate(zip(names, statements, strict=True), 1)
         ]
-        answer = self.say({"batch": self.number, "events": events})
+        answer = self.say({"batch": self.number, "parts": [["origin", len(events)]], "events": events})
         assert answer["batch"] == self.number
         return answer
 

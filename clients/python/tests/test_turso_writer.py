@@ -100,7 +100,7 @@ def deliver(writer: object, options: dict[str, Any], statements: list[str], topi
         {"id": f"e{seq}", "seq": seq, "topic": topic or sql.split()[2], "type": "sql", "payload": {"sql": sql}}
         for seq, sql in enumerate(statements, 1)
     ]
-    lines = [b"", json.dumps({"batch": 1, "events": events}).encode() + b"\n"]
+    lines = [b"", json.dumps({"batch": 1, "parts": [["origin", len(events)]], "events": events}).encode() + b"\n"]
     answers: list[dict[str, Any]] = []
 
     async def receive() -> bytes:

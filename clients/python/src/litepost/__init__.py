@@ -22,7 +22,6 @@ from .errors import (
     SchemaDamaged,
     SchemaError,
     SchemaNewer,
-    SchemaOlder,
     WrongProcess,
 )
 from .event import Enqueued, Event, Key, Payload, Time, Version, statement_event
@@ -66,7 +65,6 @@ __all__ = [
     "ArgumentRefused",
     "SchemaError",
     "NotMigrated",
-    "SchemaOlder",
     "SchemaNewer",
     "ForeignObject",
     "SchemaDamaged",

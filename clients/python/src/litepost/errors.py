@@ -19,7 +19,6 @@ __all__ = [
     "ArgumentRefused",
     "NotMigrated",
     "SchemaError",
-    "SchemaOlder",
     "SchemaNewer",
     "ForeignObject",
     "SchemaDamaged",
@@ -85,16 +84,6 @@ class NotMigrated(SchemaError, EnqueueError):
     """The database has no litepost tables."""
 
     hint = "run `litepost migrate --database FILE`, or litepost.migrate(...) in Python"
-
-
-class SchemaOlder(SchemaError):
-    """The tables are those of an older litepost."""
-
-    hint = "stop the other litepost programs and migrate the file"
-
-    def __init__(self, found: int, known: int) -> None:
-        super().__init__(f"the litepost tables have schema version {found}, but this package needs {known}")
-        self.found, self.known = found, known
 
 
 class SchemaNewer(SchemaError):

@@ -22,15 +22,14 @@ import sys
 import threading
 import time
 import traceback
-from typing import IO, Any, Protocol
+from typing import IO, Any
 
 from ._startup import is_mistake
-from ._writer import PROTOCOL, WriterServer
-from ._writer.entry import decode_args
+from ._writer import WriterServer
 from ._writer.server import read_hello
 from ._writer.target import logger
 
-__all__ = ["PROTOCOL", "Writer", "decode_args", "main"]
+__all__ = ["main"]
 
 _FORWARD = "litepost.host:socket"
 # How long a batch may go on without a relay. A relay that is asked to stop first waits ten seconds, so a batch of that
@@ -38,14 +37,6 @@ _FORWARD = "litepost.host:socket"
 _GRACE_S = 5.0
 _OLD_BATCH_S = 9.0
 _OLD_BATCH_GRACE_S = 300.0
-
-
-class Writer(Protocol):
-    """What a ``writer_class`` looks like: sqloutbox's ``OutboxWriter``."""
-
-    async def write_batch(self, stmts: list[tuple[str, list[Any]]]) -> list[dict[str, Any]]:
-        """Executes the statements; one result per statement: ``{"ok": True}`` or ``{"ok": False, "error": "..."}``."""
-        ...
 
 
 class _Pipes:

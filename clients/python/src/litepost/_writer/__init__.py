@@ -8,6 +8,6 @@ remembers outcomes and numbers across restarts.
 
 from __future__ import annotations
 
-from .server import LINE_LIMIT, PROTOCOL, WriterServer
+from .server import LINE_LIMIT, WriterServer
 
-__all__ = ["LINE_LIMIT", "PROTOCOL", "WriterServer"]
+__all__ = ["LINE_LIMIT", "WriterServer"]

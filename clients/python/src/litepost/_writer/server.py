@@ -18,7 +18,7 @@ from .handover import Handover
 from .journal import Journal
 from .target import Target
 
-__all__ = ["LINE_LIMIT", "PROTOCOL", "WriterServer", "read_hello"]
+__all__ = ["LINE_LIMIT", "WriterServer", "read_hello"]
 
 PROTOCOL = 1
 """The version of the exec protocol."""
@@ -48,7 +48,7 @@ def _read_batch(line: bytes) -> tuple[int, list[Entry], dict[int, list[str]]]:
         message = json.loads(line, parse_int=lambda digits: int(digits) if len(digits) < 600 else [[]])
     events: list[dict[str, Any]] = message["events"]
     entries: list[Entry] = []
-    for part, (origin, count) in enumerate(message.get("parts") or [("", len(events))]):
+    for part, (origin, count) in enumerate(message["parts"]):
         entries += [Entry(event, origin, part) for event in events[len(entries) : len(entries) + count]]
 
     finished_tables: list[list[str]] = message.get("finished", [])
