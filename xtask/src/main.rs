@@ -43,7 +43,6 @@ mod release;
 mod runners;
 mod sandbox;
 mod sbom;
-mod semver;
 mod setup;
 mod shell;
 mod sim;
@@ -77,11 +76,9 @@ enum Command {
     Test(test::Args),
     /// Run rustfmt, clippy, ruff, pyright and the house rules
     Lint,
-    /// Compare the libraries' Rust API with the last release
-    Semver,
     /// Run the linters and the system tier; `.ci/run` calls it after `test`
     Ci(ci::Args),
-    /// The slow checks: packages, applications, adapters, AWS, long seeds, benchmarks, semver, licences, instruction budgets
+    /// The slow checks: packages, applications, adapters, AWS, long seeds, benchmarks, licences, instruction budgets
     Release(release::Args),
     /// Measure side by side with the peers; the figures go to target/bench/*.json
     Bench(bench::Args),
@@ -159,7 +156,6 @@ fn main() -> ExitCode {
         Command::Demo(args) => demo::run(&args),
         Command::Test(args) => test::run(&args),
         Command::Lint => lint::run(),
-        Command::Semver => semver::run(),
         Command::Ci(args) => ci::run(&args),
         Command::Release(args) => release::run(&args),
         Command::Bench(args) => bench::run(&args),

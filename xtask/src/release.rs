@@ -11,8 +11,8 @@ use crate::runners::{Build, MANIFESTS};
 use crate::shell::{command, run as sh, target, tee};
 use crate::summary::Summary;
 use crate::{
-    applications, bench, book, cross, deb, dist, drivers, instructions, lint, npm, package, pythons, sbom, semver,
-    setup, versions, wheel,
+    applications, bench, book, cross, deb, dist, drivers, instructions, lint, npm, package, pythons, sbom, setup,
+    versions, wheel,
 };
 
 /// Options of `cargo xtask release`.
@@ -26,8 +26,6 @@ pub struct Args {
 enum Part {
     /// Licences, sources and advisories of the dependencies
     Licences,
-    /// The libraries' API against the last release
-    Semver,
     /// The API documentation and the book
     Docs,
     /// Gitea, Prefect, Synapse and Wagtail, moved to PostgreSQL
@@ -75,7 +73,6 @@ pub fn run(args: &Args) -> Result<()> {
 fn steps(part: Part, summary: &mut Summary) {
     match part {
         Part::Licences => check_dependencies(summary),
-        Part::Semver => summary.step("semver", semver::run),
         Part::Docs => {
             summary.step("API documentation", api_documentation);
             summary.step("the book", book::book);

@@ -19,7 +19,7 @@ const BASE: (&str, &str) = ("LITEPOST_TEST_TIER", "base");
 const OTHER_TIERS: &str = "
 This was the base tier. The others need Debian, root and micromamba; see CONTRIBUTING.md.
   .ci/run               the linters, this tier, and the system tier: brokers, real servers, slow tests, Node.js, the browser
-  cargo xtask release   packages, real applications, adapters, AWS, long seeds, benchmarks, semver, licences";
+  cargo xtask release   packages, real applications, adapters, AWS, long seeds, benchmarks, licences";
 
 /// Options of `cargo xtask test`.
 #[derive(clap::Args)]

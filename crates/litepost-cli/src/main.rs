@@ -28,8 +28,6 @@ mod output;
 mod places;
 mod platform;
 mod relays;
-#[cfg(test)]
-mod released;
 mod repeated_options;
 mod replicas;
 mod report;

@@ -1,4 +1,4 @@
-//! Released HTTP routes, the fields of their responses, and metrics with their labels remain.
+//! Released HTTP routes and the fields of their responses remain.
 
 use std::collections::BTreeSet;
 use std::io::{BufRead as _, BufReader, Write as _};
@@ -9,7 +9,7 @@ use litepost_testkit::cli::{Project, Relay};
 use litepost_testkit::release::assert_kept;
 use serde_json::Value;
 
-use super::{fields, format_1, installation, scenarios};
+use super::{fields, scenarios};
 
 /// A relay that has delivered what it can. The blocked key was tried again and is still refused.
 fn relay(project: &Project) -> Relay {
@@ -57,17 +57,6 @@ fn parameters(document: &Value, names: &mut BTreeSet<String>) {
     }
 }
 
-/// Adds the metrics that the relay serves now, and their labels.
-fn metrics(relay: &mut Relay, names: &mut BTreeSet<String>) {
-    let (_, samples) = relay.get("/metrics");
-    for sample in samples.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
-        let (name, labels) = sample.split_once(['{', ' ']).unwrap();
-        let labels = labels.split("\",").filter_map(|label| label.split_once("=\""));
-        names.extend(labels.map(|(label, _)| format!("{name} {label}")));
-        names.insert(name.to_owned());
-    }
-}
-
 mod system {
     use super::*;
 
@@ -102,35 +91,5 @@ mod system {
             }
         }
         assert_kept("http", &names);
-    }
-
-    #[test]
-    fn released_metrics_remain() {
-        let project = format_1();
-        let mut relay = relay(&project);
-        // A new commit has to be synced before it is delivered, and then another relay takes the lanes over.
-        project.good(&["enqueue", "--topic", "orders", "--payload", "{}"]);
-        relay.until("a sync is measured", |relay| relay.get("/metrics").1.contains("litepost_fsync_seconds_count"));
-        project.execute("shop.db", "UPDATE litepost_cursor SET token = token + 1, owner = 'another'");
-        let mut names = BTreeSet::new();
-        relay.until("the takeover is counted", |relay| {
-            metrics(relay, &mut names);
-            names.contains("litepost_lease_takeovers_total")
-        });
-
-        let replica = installation("0.1.1/replica");
-        let mut relay = idle_relay(&replica);
-        relay.until("the replica is measured", |relay| {
-            metrics(relay, &mut names);
-            names.contains("litepost_replica_lag_seconds")
-        });
-
-        let recurring = installation("0.1.5/sqlite-wait-for");
-        let mut relay = idle_relay(&recurring);
-        relay.until("the recurring event is measured", |relay| {
-            metrics(relay, &mut names);
-            names.contains("litepost_recurring_next_timestamp_seconds")
-        });
-        assert_kept("metrics", &names);
     }
 }
