@@ -6,6 +6,7 @@ mod fifth;
 mod fourth;
 mod http;
 mod interfaces;
+mod ninth;
 mod second;
 #[cfg(feature = "failpoints")]
 mod sixth;
