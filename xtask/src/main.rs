@@ -40,6 +40,7 @@ mod plots;
 mod pythons;
 mod quickstart;
 mod release;
+mod released_manual;
 mod runners;
 mod sandbox;
 mod sbom;
@@ -90,6 +91,8 @@ enum Command {
     Docs(docs::Args),
     /// Run every code block of every page of the documentation
     Blocks(blocks::Args),
+    /// Check the last release's manual against the current code
+    ReleasedManual(released_manual::Args),
     /// Make the mdBook of the documentation and follow every link in it
     Book,
     /// Run the simulator of the delivery pipeline
@@ -163,6 +166,7 @@ fn main() -> ExitCode {
         Command::Plots => plots::run(),
         Command::Docs(args) => docs::run(&args),
         Command::Blocks(args) => blocks::run(&args),
+        Command::ReleasedManual(args) => released_manual::run(&args),
         Command::Book => book::book(),
         Command::Sim(args) => sim::run(&args),
         Command::Model(args) => model::run(&args),

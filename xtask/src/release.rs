@@ -11,8 +11,8 @@ use crate::runners::{Build, MANIFESTS};
 use crate::shell::{command, run as sh, target, tee};
 use crate::summary::Summary;
 use crate::{
-    applications, bench, book, cross, deb, dist, drivers, instructions, lint, npm, package, pythons, sbom, setup,
-    versions, wheel,
+    applications, bench, book, cross, deb, dist, drivers, instructions, lint, npm, package, pythons, released_manual,
+    sbom, setup, versions, wheel,
 };
 
 /// Options of `cargo xtask release`.
@@ -26,6 +26,8 @@ pub struct Args {
 enum Part {
     /// Licences, sources and advisories of the dependencies
     Licences,
+    /// The last release's manual, against the current code
+    ReleasedManual,
     /// The API documentation and the book
     Docs,
     /// Gitea, Prefect, Synapse and Wagtail, moved to PostgreSQL
@@ -73,6 +75,7 @@ pub fn run(args: &Args) -> Result<()> {
 fn steps(part: Part, summary: &mut Summary) {
     match part {
         Part::Licences => check_dependencies(summary),
+        Part::ReleasedManual => released_manual::test(summary, &released_manual::Args::default()),
         Part::Docs => {
             summary.step("API documentation", api_documentation);
             summary.step("the book", book::book);

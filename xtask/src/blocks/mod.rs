@@ -13,7 +13,7 @@
 //! page; a command that ends otherwise than with 0 states it: `$ litepost doctor  # exit code 1`.
 
 mod compare;
-mod page;
+pub mod page;
 mod room;
 
 use std::collections::BTreeMap;
@@ -41,9 +41,18 @@ pub struct Args {
     update: bool,
 }
 
+/// What is done with the output of a `console` block. Its exit code is always compared.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum OutputCheck {
+    Compare,
+    /// Writes it into the page.
+    Update,
+    Ignore,
+}
+
 /// What became of the blocks of all pages.
 #[derive(Default)]
-struct Report {
+pub struct Report {
     /// Blocks that were run or compared, by what was done with them.
     run: BTreeMap<String, usize>,
     /// Where a block stands that was not run, and why.
@@ -55,20 +64,24 @@ struct Report {
 
 /// Runs the blocks of the pages that are named, or of all.
 pub fn run(args: &Args) -> Result<()> {
-    let report = all(&args.pages, args.update)?;
-    println!("{}", report.closing());
-    if report.failures.is_empty() { Ok(()) } else { Err(Finding("a block of a page is wrong".into()).into()) }
+    let output_check = if args.update { OutputCheck::Update } else { OutputCheck::Compare };
+    let (has_passed, _) = all(&args.pages, output_check)?.print();
+    if has_passed { Ok(()) } else { Err(Finding("a block of a page is wrong".into()).into()) }
 }
 
 /// As a step of the system tier; says what it did in the words of a test runner.
 pub fn test() -> Result<(bool, String)> {
-    let report = all(&[], false)?;
-    let closing = report.closing();
-    println!("{closing}");
-    Ok((report.failures.is_empty(), report.times + &closing))
+    Ok(all(&[], OutputCheck::Compare)?.print())
 }
 
 impl Report {
+    /// Prints the closing lines. Returns whether every block has passed, and the text for a summary.
+    pub fn print(self) -> (bool, String) {
+        let closing = self.closing();
+        println!("{closing}");
+        (self.failures.is_empty(), self.times + &closing)
+    }
+
     fn add(&mut self, other: Self) {
         for (what, count) in other.run {
             *self.run.entry(what).or_default() += count;
@@ -102,16 +115,11 @@ impl Report {
 /// How many pages are walked at once: they wait for their servers more than they work.
 const AT_ONCE: usize = 4;
 
-fn all(wanted: &[String], update: bool) -> Result<Report> {
-    let litepost = litepost()?;
-    // Found once, and not by every page: Litestream may have to be installed first. It may lie beside a Python that has nothing else,
-    // so it comes last.
-    let bin = litepost.parent().context("a program in no folder")?.to_owned();
-    let programs = [bin, target().join("venv-consumers/bin"), setup::meilisearch()?, setup::litestream()?];
+fn all(name_parts: &[String], output_check: OutputCheck) -> Result<Report> {
     let mut report = Report::default();
     let mut pages = Vec::new();
-    for source in crate::tidy::sources()?.into_iter().filter(|source| source.is("md")) {
-        if !wanted.is_empty() && !wanted.iter().any(|part| source.name.contains(part.as_str())) {
+    for source in crate::tidy::sources()? {
+        if !source.is("md") || !is_selected(&source, name_parts) {
             continue;
         }
         match page::steps(&source.text) {
@@ -120,6 +128,23 @@ fn all(wanted: &[String], update: bool) -> Result<Report> {
             Err(error) => report.failures.push(format!("{}: {error:#}", source.name)),
         }
     }
+
+    report.add(walk(&pages, output_check)?);
+    Ok(report)
+}
+
+/// Whether the page's name contains one of `name_parts`. An empty list selects every page.
+pub fn is_selected(page: &Source, name_parts: &[String]) -> bool {
+    name_parts.is_empty() || name_parts.iter().any(|part| page.name.contains(part.as_str()))
+}
+
+/// Takes the steps of these pages.
+pub fn walk(pages: &[(Source, Vec<Step>)], output_check: OutputCheck) -> Result<Report> {
+    let litepost = litepost()?;
+    // Found once, and not by every page: Litestream may have to be installed first. It may lie beside a Python that has nothing else,
+    // so it comes last.
+    let bin = litepost.parent().context("a program in no folder")?.to_owned();
+    let programs = [bin, target().join("venv-consumers/bin"), setup::meilisearch()?, setup::litestream()?];
     if pages.iter().flat_map(|(_, steps)| steps).any(|step| matches!(step.kind, Kind::Servers(_))) {
         runners::litepost()?;
     }
@@ -129,7 +154,7 @@ fn all(wanted: &[String], update: bool) -> Result<Report> {
         loop {
             let at = next.fetch_add(1, Ordering::Relaxed);
             let Some((source, steps)) = pages.get(at) else { return done };
-            done.push((at, one(source, steps, &programs, update)));
+            done.push((at, one(source, steps, &programs, output_check)));
         }
     };
     let mut done = std::thread::scope(|scope| {
@@ -138,6 +163,7 @@ fn all(wanted: &[String], update: bool) -> Result<Report> {
     });
     done.sort_by_key(|(at, _)| *at);
     let walked = done.len();
+    let mut report = Report::default();
     for (_, one) in done {
         report.add(one);
     }
@@ -148,7 +174,7 @@ fn all(wanted: &[String], update: bool) -> Result<Report> {
 }
 
 /// Walks one page, with what lies in the folders `programs`.
-fn one(source: &Source, steps: &[Step], programs: &[PathBuf], update: bool) -> Report {
+fn one(source: &Source, steps: &[Step], programs: &[PathBuf], output_check: OutputCheck) -> Report {
     let mut report = Report::default();
     let watch = crate::clock::Watch::start();
     let room = match Room::new(programs) {
@@ -158,7 +184,7 @@ fn one(source: &Source, steps: &[Step], programs: &[PathBuf], update: bool) -> R
             return report;
         }
     };
-    let mut walk = Walk::new(&source.name, room, update, &mut report);
+    let mut walk = Walk::new(&source.name, room, output_check, &mut report);
     walk.all(steps);
     let changes = std::mem::take(&mut walk.changes);
     walk.end();
@@ -193,7 +219,7 @@ fn with(text: &str, changes: &[(Range<usize>, String)]) -> String {
 struct Walk<'a> {
     page: &'a str,
     room: Room,
-    update: bool,
+    output_check: OutputCheck,
     report: &'a mut Report,
     /// Files that were written and not used yet, with their lines.
     unused: BTreeMap<String, usize>,
@@ -204,8 +230,8 @@ struct Walk<'a> {
 }
 
 impl<'a> Walk<'a> {
-    fn new(page: &'a str, room: Room, update: bool, report: &'a mut Report) -> Self {
-        Self { page, room, update, report, unused: BTreeMap::new(), said: String::new(), changes: Vec::new() }
+    fn new(page: &'a str, room: Room, output_check: OutputCheck, report: &'a mut Report) -> Self {
+        Self { page, room, output_check, report, unused: BTreeMap::new(), said: String::new(), changes: Vec::new() }
     }
 
     /// Takes the steps in order. The first failure ends it: what follows rests on what failed.
@@ -300,7 +326,7 @@ impl<'a> Walk<'a> {
             if !came.is_empty() && !came.ends_with('\n') {
                 came.push('\n');
             }
-            let fits = same(&exchange.output, &came);
+            let fits = self.output_check == OutputCheck::Ignore || same(&exchange.output, &came);
             let shown = if fits { &exchange.output } else { &came };
             let _ = write!(fresh, "$ {}\n{shown}", exchange.command);
             if !fits {
@@ -309,7 +335,7 @@ impl<'a> Walk<'a> {
             }
         }
         match wrong {
-            Some(_) if self.update => self.changes.push((block.place.clone(), fresh)),
+            Some(_) if self.output_check == OutputCheck::Update => self.changes.push((block.place.clone(), fresh)),
             Some(told) => bail!(told),
             None => {}
         }
@@ -395,9 +421,13 @@ mod tests {
 
     /// Walks a page beside no real program: only blocks that need none.
     fn walked(text: &str) -> Report {
+        walked_with(text, OutputCheck::Compare)
+    }
+
+    fn walked_with(text: &str, output_check: OutputCheck) -> Report {
         let mut report = Report::default();
         let room = Room::new(&[]).unwrap();
-        let mut walk = Walk::new("page.md", room, false, &mut report);
+        let mut walk = Walk::new("page.md", room, output_check, &mut report);
         walk.all(&page::steps(text).unwrap());
         walk.end();
         report
@@ -434,6 +464,13 @@ mod tests {
             let failures = walked(page).failures;
             assert!(failures.len() == 1 && failures[0].contains(why), "{page} {failures:?}");
         }
+    }
+
+    #[test]
+    fn the_exit_code_counts_when_the_output_is_ignored() {
+        let failures = |page| walked_with(page, OutputCheck::Ignore).failures.len();
+        assert_eq!(failures("```console\n$ echo 1\n2\n```\n"), 0);
+        assert_eq!(failures("```console\n$ exit 3\n```\n"), 1);
     }
 
     #[test]

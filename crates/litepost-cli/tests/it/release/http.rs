@@ -14,9 +14,8 @@ use super::{fields, scenarios};
 /// A relay that has delivered what it can. The blocked key was tried again and is still refused.
 fn relay(project: &Project) -> Relay {
     let config = project.read("litepost.toml");
-    // No further attempt falls into the test, and a lost lease is noticed soon.
-    let config = config.replace("first = \"2m\"", "first = \"300d\", cap = \"300d\"");
-    project.configure(&config.replace("[app.shop]\n", "[app.shop]\nlease = \"5s\"\n"));
+    // No further attempt falls into the test.
+    project.configure(&config.replace("first = \"2m\"", "first = \"300d\", cap = \"300d\""));
     let mut relay = project.relay();
     let number = |sql| project.column::<i64>("shop.db", sql)[0];
     relay.until("the pending events are delivered", |_| {

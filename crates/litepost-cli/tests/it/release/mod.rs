@@ -7,6 +7,7 @@ mod fourth;
 mod http;
 mod interfaces;
 mod ninth;
+mod rust_names;
 mod second;
 #[cfg(feature = "failpoints")]
 mod sixth;
