@@ -23,7 +23,6 @@ mod listing;
 mod logging;
 mod older;
 mod operation_args;
-mod outdated;
 mod output;
 mod places;
 mod platform;

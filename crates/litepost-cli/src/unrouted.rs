@@ -69,25 +69,18 @@ pub(crate) fn describe_unrouted(
         .iter()
         .partition(|unrouted| upcoming_topic_filters.iter().any(|topics| topics.matches(&unrouted.topic)));
 
-    let next_steps = if summary.needs_migration {
-        [
-            "the configuration has these topics; run `litepost migrate`, then start the relay or run `litepost reload`",
-            "run `litepost migrate` and add the topics to a destination, or set retain_unrouted = \"0s\" to drop them",
-        ]
-    } else {
-        [
-            "the configuration has these topics, but the change is not applied yet; resolve any problem of their destination, and start the relay or run `litepost reload`",
-            "add the topics to a destination to deliver them (a SQL destination takes only statements unless it sets events_table, and none gets events from before its start), or set retain_unrouted = \"0s\" to drop them",
-        ]
-    };
+    let next_steps = [
+        "the configuration has these topics, but the change is not applied yet; resolve any problem of their destination, and start the relay or run `litepost reload`",
+        "add the topics to a destination to deliver them (a SQL destination takes only statements unless it sets events_table, and none gets events from before its start), or set retain_unrouted = \"0s\" to drop them",
+    ];
 
     let groups =
         [configured_topics, unconfigured_topics].into_iter().zip(next_steps).filter(|(topics, _)| !topics.is_empty());
-    Ok(groups.map(|(topics, next_step)| (describe_topics(&topics, summary.needs_migration), next_step)).collect())
+    Ok(groups.map(|(topics, next_step)| (describe_topics(&topics), next_step)).collect())
 }
 
 /// One sentence with the number of unrouted events, their topics, and how long they are kept.
-fn describe_topics(unrouted: &[&UnroutedTopic], needs_migration: bool) -> String {
+fn describe_topics(unrouted: &[&UnroutedTopic]) -> String {
     let listed_topics = unrouted.iter().take(MAX_LISTED_TOPICS);
     let mut topics: Vec<String> =
         listed_topics.map(|topic| format!("{} ({})", output::harmless(&topic.topic), topic.events)).collect();
@@ -96,7 +89,6 @@ fn describe_topics(unrouted: &[&UnroutedTopic], needs_migration: bool) -> String
     }
 
     let retention_clause = match unrouted.iter().filter_map(|topic| topic.expires_at).min() {
-        _ if needs_migration => "they stop pruning in a format 1 file".to_owned(),
         Some(Millis(expiry_ms)) => {
             format!("the first is deleted in {}", output::age(expiry_ms.saturating_sub(clock::wall_ms()).max(0)))
         }

@@ -1,6 +1,6 @@
 //! The relay's side of cancellation: reads the cancelled events, and claims the others.
 //!
-//! The rules are in `sql/0002_rules.sql`. An outbox of format 1 has no cancellations.
+//! The rules are in `sql/0002_rules.sql`.
 
 use litepost_core::{Millis, Seq};
 use litepost_store::StoreError;
@@ -15,23 +15,13 @@ const DOING: &str = "checking for cancelled events";
 /// The cancelled events, with the columns `seq` and `cancelled_at`.
 const CANCELLED: &str = "litepost_relay_cancelled JOIN litepost_relay_scheduled c USING (arrival)";
 
-/// Whether the outbox's format can cancel events. Not cached, because `migrate` may run at any time.
-pub(crate) fn supports_cancellation(db: &Db) -> Result<bool, StoreError> {
-    Ok(db.query_first(DOING, "SELECT FROM litepost_schema WHERE version = 2", &[])?.is_some())
-}
-
 /// A condition that the outer query's `seq_expression` is not that of a cancelled event.
-pub(crate) fn not_cancelled_sql(db: &Db, seq_expression: &str) -> Result<String, StoreError> {
-    let condition = || format!("NOT EXISTS (SELECT FROM {CANCELLED} WHERE c.seq = {seq_expression})");
-    Ok(if supports_cancellation(db)? { condition() } else { "true".to_owned() })
+pub(crate) fn not_cancelled_sql(seq_expression: &str) -> String {
+    format!("NOT EXISTS (SELECT FROM {CANCELLED} WHERE c.seq = {seq_expression})")
 }
 
 /// The first `limit` positions of cancelled events after `after`, in order.
 pub(crate) fn positions_after(db: &Db, after: Seq, limit: u16) -> Result<Vec<Seq>, StoreError> {
-    if !supports_cancellation(db)? {
-        return Ok(Vec::new());
-    }
-
     // A cancellation names its event by `arrival`, its number in the intake. The subquery with `OFFSET 0` keeps the
     // planner from walking all scheduled events in order of position, and the settings make it prefer indexes.
     let sql = "SELECT seq FROM (SELECT (SELECT seq FROM litepost_relay_scheduled s WHERE s.arrival = c.arrival) \
@@ -46,10 +36,6 @@ pub(crate) fn positions_after(db: &Db, after: Seq, limit: u16) -> Result<Vec<Seq
 /// are already cancelled. `None` while a transaction that may have cancelled one is open. See
 /// [`litepost_store::LaneWrite::claim_scheduled`].
 pub(crate) fn claim(db: &Db, destination: &str, seqs: &[Seq]) -> Result<Option<Vec<Seq>>, StoreError> {
-    if !supports_cancellation(db)? {
-        return Ok(Some(Vec::new()));
-    }
-
     let seqs: Vec<i64> = seqs.iter().map(|seq| seq.0).collect();
     let rows =
         lock::query_locked(db, DOING, CommitDurability::Lazy, "SELECT litepost_claim($1, $2)", &[&destination, &seqs])?;
@@ -59,37 +45,22 @@ pub(crate) fn claim(db: &Db, destination: &str, seqs: &[Seq]) -> Result<Option<V
 
 /// Claims the event of a dead letter that is replayed. It may have been skipped before it was due.
 pub(crate) fn claim_replayed(tx: &Db, dead_id: i64) -> Result<(), StoreError> {
-    if supports_cancellation(tx)? {
-        let sql = "SELECT litepost_claim(NULL, ARRAY[seq]) FROM litepost_dead WHERE dead_id = $1 AND deliver_after > 0";
-        tx.query(DOING, sql, &[&dead_id])?;
-    }
-    Ok(())
+    let sql = "SELECT litepost_claim(NULL, ARRAY[seq]) FROM litepost_dead WHERE dead_id = $1 AND deliver_after > 0";
+    tx.query(DOING, sql, &[&dead_id]).map(drop)
 }
 
 impl CancelledRead for PostgresSnapshot<'_> {
     fn cancelled_at(&self, seq: Seq) -> Result<Option<Millis>, StoreError> {
-        if !supports_cancellation(&self.tx)? {
-            return Ok(None);
-        }
-
         let sql = format!("SELECT cancelled_at FROM {CANCELLED} WHERE seq = $1");
         Ok(self.tx.query_value(DOING, &sql, &[&seq.0])?.map(Millis))
     }
 
     fn cancelled_between(&self, first: Seq, last: Seq) -> Result<Vec<Seq>, StoreError> {
-        if !supports_cancellation(&self.tx)? {
-            return Ok(Vec::new());
-        }
-
         let sql = format!("SELECT seq FROM {CANCELLED} WHERE seq BETWEEN $1 AND $2");
         self.tx.query(DOING, &sql, &[&first.0, &last.0])?.iter().map(|row| row.seq(0)).collect()
     }
 
     fn count_cancelled(&self) -> Result<i64, StoreError> {
-        if !supports_cancellation(&self.tx)? {
-            return Ok(0);
-        }
-
         let sql = "SELECT count(*) + litepost_setting('cancelled_pruned', 0) FROM litepost_relay_cancelled";
         Ok(self.tx.query_value(DOING, sql, &[])?.unwrap_or(0))
     }

@@ -34,18 +34,13 @@ const OLDEST_TRANSACTION_SQL: &str = "SELECT what, (date_part('epoch', clock_tim
 const HEALTH_SQL: &str = "SELECT i.events, i.stored, pg_total_relation_size('litepost_outbox'), \
       pg_stat_get_dead_tuples('litepost_outbox'::regclass), \
       (SELECT litepost_now() - litepost_millis(created_at) FROM litepost_outbox ORDER BY arrival LIMIT 1), \
-      p.count, p.bytes + pg_total_relation_size('litepost_log_data'), \
+      pg_total_relation_size('litepost_log_data'), \
       coalesce((SELECT sum(totals[cardinality(totals)]) FROM litepost_bytes WHERE after_seq + cardinality(totals) <= h.pruned), 0)::bigint, \
-      CASE WHEN (SELECT relkind FROM pg_class WHERE oid = 'litepost_log_data'::regclass) = 'p' \
-        THEN greatest(h.seq - h.pruned - p.covered, 0) ELSE 0 END, \
       (SELECT seqcache FROM pg_sequence WHERE seqrelid = 'litepost_arrival'::regclass), \
       h.holder, litepost_now() - nullif(h.renewed_at, 0), \
       current_setting('autovacuum')::boolean, current_setting('fsync')::boolean \
     FROM litepost_head h, \
-      (SELECT count(*) AS events, coalesce(sum(bytes + 256), 0)::bigint AS stored FROM litepost_outbox) i, \
-      LATERAL (SELECT count(*), coalesce(sum(pg_total_relation_size(part)), 0)::bigint AS bytes, \
-        coalesce(sum(greatest(least(last_seq, h.seq) - greatest(first_seq - 1, h.pruned), 0)), 0)::bigint AS covered \
-        FROM litepost_partitions()) p";
+      (SELECT count(*) AS events, coalesce(sum(bytes + 256), 0)::bigint AS stored FROM litepost_outbox) i";
 
 /// A transaction or replication slot that holds back vacuum.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -75,14 +70,10 @@ pub struct ServerHealth {
     pub intake_bloat_bytes: i64,
     /// Deleted rows of the intake that vacuum has not removed.
     pub intake_dead_rows: i64,
-    /// The number of partitions of the log. Only format 1 has any.
-    pub partitions: i64,
     /// The log's size on disk.
     pub log_bytes: i64,
     /// About how many bytes of events are pruned but not deleted.
     pub log_bloat_bytes: i64,
-    /// Positions of a partitioned log that are not pruned and have no partition.
-    pub positions_without_partition: i64,
     /// The `CACHE` of the intake's identity column, which must be 1.
     pub identity_cache: i64,
     /// Where the relay runs that last sequenced, as JSON.
@@ -126,17 +117,15 @@ impl PostgresStore {
             // hex.
             intake_bloat_bytes: (intake_bytes - 2 * row.column::<i64>(1)?).max(0),
             intake_dead_rows: row.column(3)?,
-            partitions: row.column(5)?,
-            log_bytes: row.column::<Option<i64>>(6)?.unwrap_or(0),
-            log_bloat_bytes: row.column(7)?,
-            positions_without_partition: row.column(8)?,
+            log_bytes: row.column::<Option<i64>>(5)?.unwrap_or(0),
+            log_bloat_bytes: row.column(6)?,
             // The CACHE setting of the sequence that numbers the intake's rows.
-            identity_cache: row.column(9)?,
+            identity_cache: row.column(7)?,
             // Where the relay runs that last moved events into the log.
-            sequencer: row.column(10)?,
-            sequenced_ago_ms: row.column(11)?,
-            autovacuum: row.column(12)?,
-            fsync: row.column(13)?,
+            sequencer: row.column(8)?,
+            sequenced_ago_ms: row.column(9)?,
+            autovacuum: row.column(10)?,
+            fsync: row.column(11)?,
         })
     }
 }
@@ -178,18 +167,6 @@ impl ServerHealth {
                     self.log_bloat_bytes >> 20
                 ),
                 "start a relay, or run `litepost prune`",
-            ),
-            finding(
-                "partitions",
-                self.positions_without_partition > 0,
-                match (self.positions_without_partition, self.partitions) {
-                    (0, 0) => "the log has no partitions".to_owned(),
-                    (0, count) => {
-                        format!("the log has {count} partitions; `litepost migrate` replaces them with one table")
-                    }
-                    (missing, _) => format!("{missing} positions of the log have no partition"),
-                },
-                "attach the missing partition again or restore a backup; `litepost verify` lists the missing events",
             ),
             finding(
                 "identity_cache",

@@ -7,7 +7,7 @@
 //! - The checks on events and the sequencer are SQL functions in `sql/`. One statement moves a batch, so a frozen relay holds no lock on
 //!   the head. The sequencer's lease only avoids contention; the head row's lock keeps the log gapless.
 //! - Writers of delivery state take one transaction-level lock (`lock.rs`), which gives them SQLite's isolation. Producers never take it.
-//! - Pruning raises `litepost_head.pruned`, and the sequencer later deletes the rows below it. Only format 1 has partitions to create and drop.
+//! - Pruning raises `litepost_head.pruned`, and the sequencer later deletes the rows below it.
 //! - A mark of the server's start time, the database and the table detects restarts, promotions and restores (`identity.rs`). At a known
 //!   address a new term of fencing tokens begins ([`litepost_store::lineage`]), and each ledger compares itself with the log. Anywhere
 //!   else the outbox is a copy.

@@ -118,7 +118,7 @@ pub enum SchemaState {
         /// Its name.
         missing: String,
     },
-    /// A version that can be used as it is, and that [`PostgresStore::migrate`] brings up to date.
+    /// A version that takes events, but needs [`PostgresStore::migrate`] for delivery.
     Older(u32),
 }
 
@@ -301,7 +301,8 @@ fn producer_version(db: &Db) -> Result<u32, StoreError> {
 
 fn require_usable_state(db: &Db, state: SchemaState) -> Result<(), StoreError> {
     match state {
-        SchemaState::Current(_) | SchemaState::Older(_) => Ok(()),
+        SchemaState::Current(_) => Ok(()),
+        SchemaState::Older(found) => Err(StoreError::SchemaOlder { found, known: VERSION }),
         SchemaState::Absent => Err(crate::other_schemas::absent_outbox_error(db)),
         SchemaState::Newer(found) => Err(StoreError::SchemaNewer { found, known: VERSION }),
         SchemaState::Foreign { object } => Err(StoreError::ForeignObject { object }),

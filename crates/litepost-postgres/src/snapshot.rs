@@ -48,7 +48,8 @@ impl StoreReader for PostgresReader {
 
         match schema::require_supported(db) {
             Ok(()) => Ok(Box::new(PostgresSnapshot::begin(db)?)),
-            Err(error) if error.is_transient() || matches!(error, StoreError::OutboxInOtherSchema { .. }) => Err(error),
+            Err(error @ (StoreError::OutboxInOtherSchema { .. } | StoreError::SchemaOlder { .. })) => Err(error),
+            Err(error) if error.is_transient() => Err(error),
             // A damaged schema is verified too. It may lack the table that `begin` locks.
             Err(_) => Ok(Box::new(PostgresSnapshot { tx: db.begin_read_only(DOING)? })),
         }
@@ -64,7 +65,7 @@ impl<'a> PostgresSnapshot<'a> {
     /// Begins a read transaction.
     pub(crate) fn begin(db: &'a Db) -> Result<Self, StoreError> {
         let tx = db.begin_read_only(DOING)?;
-        // A dropped partition of format 1, or a migrated log, disappears from older snapshots too, and would look like lost
+        // The rows of a table that is truncated or rewritten vanish from older snapshots too, and would look like lost
         // events. LOCK takes no snapshot, so a query follows.
         tx.execute_batch(DOING, "LOCK TABLE ONLY litepost_log_data IN ACCESS SHARE MODE; SELECT")?;
         Ok(Self { tx })

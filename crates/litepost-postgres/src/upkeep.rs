@@ -1,6 +1,6 @@
 //! Frees space: deletes pruned events and expired deduplication keys.
 //!
-//! Invariant: it waits for no producer or reader. Only in format 1 does it run DDL, to drop partitions.
+//! Invariant: it waits for no producer or reader, and runs no DDL.
 
 use litepost_store::StoreError;
 

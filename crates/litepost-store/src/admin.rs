@@ -215,8 +215,8 @@ pub trait DecisionAdmin {
     /// Deletes up to `limit` marks of both kinds, and returns their number.
     fn delete_marks(&self, destination: &str, limit: u32) -> Result<usize, StoreError>;
 
-    /// Cancels scheduled events as a producer does. False if there was none to cancel; `None` if the format cannot do it.
-    fn cancel(&self, cancellation: &Cancellation) -> Result<Option<bool>, StoreError>;
+    /// Cancels scheduled events as a producer does. False if there was none to cancel.
+    fn cancel(&self, cancellation: &Cancellation) -> Result<bool, StoreError>;
 
     /// Accepts a gap in the log, or extends the accepted gap that starts at `first`.
     fn accept_gap(&self, first: Seq, last: Seq, attribution: &AuditAttribution, now: Millis) -> Result<(), StoreError>;

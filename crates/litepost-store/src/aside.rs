@@ -15,8 +15,8 @@ pub struct AsideSummary {
     pub unrouted: Vec<UnroutedTopic>,
     /// Scheduled events that were cancelled so far.
     pub cancelled: i64,
-    /// Whether the outbox has format 1. Unrouted events then stop pruning and do not expire, and their count is a lower bound.
-    pub needs_migration: bool,
+    /// Always false, because an older format is refused. The JSON output keeps its fields.
+    needs_migration: bool,
 }
 
 /// The unrouted events of one topic.
@@ -47,7 +47,6 @@ impl AsideSummary {
 
 /// Counts the events that are set aside, unrouted or cancelled.
 pub fn summary(snapshot: &dyn Snapshot) -> Result<AsideSummary, StoreError> {
-    // `None` if the outbox's format cannot set events aside.
     let aside_count = snapshot.count_aside()?;
     let retention_ms = snapshot.unrouted_retention()?;
     let unrouted_topics = snapshot.unrouted_topics()?.into_iter().map(|topic_count| UnroutedTopic {
@@ -58,10 +57,10 @@ pub fn summary(snapshot: &dyn Snapshot) -> Result<AsideSummary, StoreError> {
     let cancelled_count = snapshot.count_cancelled()?;
 
     Ok(AsideSummary {
-        events: aside_count.unwrap_or(0),
+        events: aside_count,
         unrouted: unrouted_topics.collect(),
         cancelled: cancelled_count,
-        needs_migration: aside_count.is_none(),
+        needs_migration: false,
     })
 }
 

@@ -298,7 +298,7 @@ impl StoreError {
                 "to use that outbox, append its parameter to `database` in litepost's configuration (with & if the URL has a ? \
                  already), and not to a variable that the application shares; migrate only if you want a separate, empty outbox"
             }
-            Self::SchemaOlder { .. } => "stop the other litepost programs and run `litepost migrate`",
+            Self::SchemaOlder { .. } => "upgrade any litepost library older than 0.1.2, then run `litepost migrate`",
             Self::SchemaNewer { .. } => "upgrade litepost; the outbox cannot be downgraded",
             Self::ForeignObject { .. } => "rename that object, or use a separate database for litepost",
             Self::SchemaDamaged { .. } => "run `litepost migrate` to repair it, or restore a backup",

@@ -3,8 +3,7 @@
 //! Pruning notes how far all cursors were at which time. That covers every event but those of blocked groups, which are
 //! settled after the cursor has passed them. For those, the settlement records the group and its first event in the
 //! current generation, and pruning sets the group's events aside as if it were still blocked. A generation ends
-//! `retain` after it was closed. Format 1 cannot set events aside, so there the noted position stays before the first
-//! blocked event.
+//! `retain` after it was closed.
 //!
 //! Invariant: a recorded time is never earlier than the settlement. Nothing is recorded while `retain` is 0.
 
@@ -150,11 +149,6 @@ fn is_from_wrong_clock(recorded_at: i64, retain_ms: i64, now: i64) -> bool {
 /// A generation is a set of settings that keep the recently settled events of blocked groups from being pruned. Their
 /// names share a prefix, which ends with the time at which the generation began.
 fn rotate_generations(store: &dyn StoredState, retain_ms: i64, now: i64) -> Result<(), StoreError> {
-    // Pruning keeps these events by setting them aside, which SQLite's format 1 cannot do.
-    if !store.can_set_aside()? {
-        return Ok(());
-    }
-
     let current_prefix = store.setting(meta::RETAIN_CURRENT)?;
     let no_group = "";
     let next_prefix = meta::retain_line(now, no_group);

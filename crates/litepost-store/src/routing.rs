@@ -47,8 +47,7 @@ use std::ops::ControlFlow;
 use litepost_core::{Event, Seq};
 
 pub use self::change::{
-    FilterChange, FilterChangeOutcome, check_routing, filter_change, lanes_to_change, needs_ledger, set_routing,
-    unfinished,
+    FilterChange, FilterChangeOutcome, filter_change, lanes_to_change, needs_ledger, set_routing, unfinished,
 };
 pub use self::ending::{
     FinalLaneState, SettledByLanes, after_reinstating, after_rewind, close, disown, lost_after, note_interrupted,
@@ -65,7 +64,7 @@ pub use self::removed::{RemovedSinkReport, pass_removed, withdraw_empty_change};
 pub use self::replicas::{effective_retention, has_event_destination};
 pub use self::routes::{LedgerEra, filter, first_era, has_other_filter, has_taken, routes_version};
 pub(crate) use self::routes::{holds_keys, last_filter_change};
-pub use self::unrouted::{UnroutedCheckpoint, check_upto, count_in_log, retention, set_retention, tend};
+pub use self::unrouted::{UnroutedCheckpoint, check_upto, retention, set_retention, tend};
 pub use self::unsettled::UnsettledLedgerRows;
 pub use self::writers::check_ledger_change;
 use crate::StoreError;

@@ -110,9 +110,6 @@ pub trait StoredState {
     /// Begins a transaction that excludes all other writers of delivery state.
     fn begin_write(&self, doing: &'static str) -> Result<Box<dyn StateTransaction + '_>, StoreError>;
 
-    /// Whether the outbox's format can set events aside and record unrouted ones.
-    fn can_set_aside(&self) -> Result<bool, StoreError>;
-
     /// The limit on the backlog that would refuse a producer's next event.
     fn reached_limit(&self) -> Result<Option<ReachedLimit>, StoreError> {
         Ok(None)

@@ -8,6 +8,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use litepost::aside::ALL_EVENTS;
 use litepost_core::{Seq, SeqRanges};
 use rusqlite::Connection;
 use rusqlite::backup::{Backup, StepResult};
@@ -286,9 +287,8 @@ fn pending(file: &Path, destination: &str) -> Result<BTreeSet<EventName>, Tortur
     }
     // What is refused, or has a time of its own, and what is behind it in its line: the cursor has passed it.
     let mut statement = outbox.prepare(&format!(
-        "SELECT o.payload FROM litepost_blocked b JOIN {} o ON o.seq = b.first_seq \
-         OR (o.seq > b.first_seq AND o.key = b.line) WHERE b.destination = ?1",
-        litepost::aside::all_events(&outbox)?
+        "SELECT o.payload FROM litepost_blocked b JOIN {ALL_EVENTS} o ON o.seq = b.first_seq \
+         OR (o.seq > b.first_seq AND o.key = b.line) WHERE b.destination = ?1"
     ))?;
     let blocked = statement.query_map([destination], |row| row.get::<_, String>(0))?;
     for payload in blocked {

@@ -2,21 +2,20 @@
 //!
 //! Pruning moves them to `litepost_aside` in the transaction that deletes their range of the log. Invariants: an event is in the log
 //! or set aside, never both; it keeps its position; it is deleted only when no blocked ordering group contains it and its retention,
-//! as a delivered or an unrouted event, has ended. A format 1 file has no such table, so there these events stop pruning.
+//! as a delivered or an unrouted event, has ended.
 
 pub(crate) mod keep;
 pub(crate) mod released;
 mod state;
 
 use litepost_core::Seq;
+use litepost_store::lanes::DestinationFilter;
 use litepost_store::routing;
 pub use litepost_store::routing::{DEFAULT_RETAIN_UNROUTED_MS, PredecessorDestination};
 use rusqlite::Connection;
 
 pub(crate) use self::state::SqliteState;
-use crate::cached::CachedStatements as _;
 use crate::error::{ErrorContext as _, StoreError};
-use litepost_store::lanes::DestinationFilter;
 
 const DOING: &str = "reading set-aside events";
 
@@ -29,23 +28,14 @@ macro_rules! event_columns {
 pub(crate) use event_columns;
 
 /// A table expression with the log's columns that holds every stored event, whether in the log or set aside.
-pub fn all_events(connection: &Connection) -> Result<&'static str, StoreError> {
-    // `NOT INDEXED` makes SQLite read the log by position, and not through an index that the application has added.
-    const ASIDE_AND_LOG: &str = concat!(
-        "(SELECT ",
-        event_columns!(),
-        ", only_for FROM main.litepost_aside UNION ALL SELECT ",
-        event_columns!(),
-        ", only_for FROM main.litepost_outbox NOT INDEXED)"
-    );
-    let has_aside_table = is_available(connection)?;
-    Ok(if has_aside_table { ASIDE_AND_LOG } else { "main.litepost_outbox" })
-}
-
-/// Whether the file's format can set events aside. Not cached, because `migrate` may run at any time.
-pub(crate) fn is_available(connection: &Connection) -> Result<bool, StoreError> {
-    connection.exists(DOING, "SELECT 1 FROM main.litepost_schema WHERE version = 2", [])
-}
+/// `NOT INDEXED` makes SQLite read the log by position, and not through an index that the application has added.
+pub const ALL_EVENTS: &str = concat!(
+    "(SELECT ",
+    event_columns!(),
+    ", only_for FROM main.litepost_aside UNION ALL SELECT ",
+    event_columns!(),
+    ", only_for FROM main.litepost_outbox NOT INDEXED)"
+);
 
 /// Up to this position, an event that is neither in the log nor set aside was pruned, not lost.
 pub(crate) fn pruned_upto(connection: &Connection) -> Result<Seq, StoreError> {
@@ -57,12 +47,8 @@ pub(crate) fn cover_pruned(tx: &Connection) -> Result<(), StoreError> {
     routing::cover_pruned(&SqliteState(tx))
 }
 
-/// Stores the event of a dead letter again if it was pruned. Does nothing on a format 1 file.
+/// Stores the event of a dead letter again if it was pruned.
 pub(crate) fn restore_dead_letter_event(tx: &Connection, dead_id: i64) -> Result<(), StoreError> {
-    if !is_available(tx)? {
-        return Ok(());
-    }
-
     let sql = concat!(
         "INSERT OR IGNORE INTO main.litepost_aside (",
         event_columns!(),
@@ -90,17 +76,6 @@ pub fn predecessors(
     others: &[DestinationFilter],
 ) -> Result<Vec<PredecessorDestination>, StoreError> {
     routing::predecessors(&SqliteState(connection), successor, others)
-}
-
-/// See [`routing::check_routing`].
-pub fn check_routing(
-    connection: &Connection,
-    filter: &DestinationFilter,
-    configured_filters: &[DestinationFilter],
-) -> Result<(), StoreError> {
-    let destinations =
-        routing::ConfiguredDestination::list(filter, crate::lanes::StartPosition::Earliest, configured_filters);
-    routing::check_routing(&SqliteState(connection), &filter.destination, &destinations)
 }
 
 /// Decodes invalid UTF-8 the way the log reader does, so that the names of ordering groups match.

@@ -9,8 +9,8 @@ mod partial;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::SqliteStore;
 use litepost_store::meta;
+use litepost_store::operations::{AuditAttribution, EpochChangeReport, Operator};
 use rusqlite::backup::{Backup, StepResult};
 use rusqlite::{Connection, OpenFlags};
 use serde::Serialize;
@@ -18,14 +18,14 @@ use serde::Serialize;
 use self::partial::PartialCopy;
 #[doc(hidden)]
 pub use self::partial::remove_own_partial_copies;
+use crate::SqliteStore;
 use crate::connection::{self, AccessMode};
 use crate::error::{ErrorContext as _, StoreError};
 use crate::incarnation;
 use crate::integrity::{self, IntegrityCheckMode};
 use crate::location::{beside, directory};
 use crate::log::meta;
-use crate::{platform, schema};
-use litepost_store::operations::{AuditAttribution, EpochChangeReport, Operator};
+use crate::{platform, schema, views};
 
 /// What a backup holds.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -46,7 +46,7 @@ pub struct BackupReport {
 pub fn backup(from: impl AsRef<Path>, to: impl AsRef<Path>, replace: bool) -> Result<BackupReport, StoreError> {
     let (from, to) = (from.as_ref(), to.as_ref());
     let source = connection::open(from, AccessMode::ReadOnly)?;
-    schema::require_known(&source)?;
+    schema::require_complete(&source)?;
     free_name(to, replace)?;
     if platform::file_id(to).is_ok_and(|id| platform::file_id(from).ok() == Some(id)) {
         let message = format!("{} is the database itself", to.display());
@@ -69,7 +69,8 @@ pub fn backup(from: impl AsRef<Path>, to: impl AsRef<Path>, replace: bool) -> Re
 }
 
 /// Restores a backup to `to` with a new epoch. Delivery resumes from the backup's cursors. An existing `to` is
-/// overwritten only with `replace`, and must not be open anywhere, which is checked at the start.
+/// overwritten only with `replace`, and must not be open anywhere, which is checked at the start. The restored file
+/// has the current format, and the backup stays as it is.
 pub fn restore(
     backup: impl AsRef<Path>,
     to: impl AsRef<Path>,
@@ -80,7 +81,7 @@ pub fn restore(
     // The file itself, and not a link to it.
     let to = &std::fs::canonicalize(to.as_ref()).unwrap_or_else(|_| to.as_ref().to_owned());
     let source = connection::open(backup, AccessMode::ReadOnly)?;
-    schema::require_known(&source)?;
+    schema::require_complete(&source)?;
     free_name(to, replace)?;
     let replaced = if to.exists() { alone(to)? } else { RestoreTarget::default() };
     let partial_copy = PartialCopy::create_beside(to)?;
@@ -90,6 +91,7 @@ pub fn restore(
             return Err(StoreError::Corrupt { doing: "checking the backup", code: rusqlite::ffi::SQLITE_CORRUPT });
         }
         drop(copied);
+        upgrade(&part)?;
         // Whoever owned a lane delivers from the original: there is nobody to wait for.
         let mut operator = Operator::open(&SqliteStore::new(&part), who)?.force(true).patience(Duration::ZERO);
         let mut done = operator.adopt()?;
@@ -116,6 +118,18 @@ pub fn restore(
         }
         Ok((told, done))
     })
+}
+
+/// Brings a restored copy to the current format.
+fn upgrade(copy: &Path) -> Result<(), StoreError> {
+    let mut connection = connection::open(copy, AccessMode::ReadWrite)?;
+    let report = schema::migrate(&mut connection)?;
+
+    // The view of an older format would miss the events that are set aside.
+    if report.from != Some(report.to) && views::exists(&connection)? {
+        views::create(&mut connection)?;
+    }
+    Ok(())
 }
 
 fn free_name(to: &Path, replace: bool) -> Result<(), StoreError> {

@@ -1,7 +1,6 @@
 //! The relay's side of cancellation: reads the cancelled events, claims the others, and deletes both kinds of record.
 //!
-//! Invariant: a claim is made under the write lock, so it follows every transaction that could have cancelled the event. A file
-//! of a format before 3 has no cancellations.
+//! Invariant: a claim is made under the write lock, so it follows every transaction that could have cancelled the event.
 
 use litepost_core::Seq;
 use rusqlite::{Connection, params};
@@ -11,23 +10,11 @@ use crate::error::{ErrorContext as _, StoreError};
 
 pub(crate) const DOING: &str = "checking for cancelled events";
 
-/// Whether the file's format can cancel events. Not cached, because `migrate` may run at any time.
-pub(crate) fn is_available(connection: &Connection) -> Result<bool, StoreError> {
-    let sql = "SELECT 1 FROM main.litepost_schema WHERE version = 3";
-    connection.exists(DOING, sql, [])
-}
-
-/// A condition that the position in `column` is not that of a cancelled event.
-pub(crate) fn not_cancelled_sql(connection: &Connection, column: &str) -> Result<String, StoreError> {
-    let condition = || format!("{column} NOT IN (SELECT seq FROM main.litepost_relay_cancelled)");
-    Ok(if is_available(connection)? { condition() } else { "1".to_owned() })
-}
+/// The positions of the cancelled events, as a subquery.
+pub(crate) const CANCELLED_SEQS: &str = "(SELECT seq FROM main.litepost_relay_cancelled)";
 
 /// The positions of the first `limit` cancelled events after `after`; see [`litepost_store::LogRead::cancelled_after`].
 pub(crate) fn positions_after(connection: &Connection, after: Seq, limit: u16) -> Result<Vec<Seq>, StoreError> {
-    if !is_available(connection)? {
-        return Ok(Vec::new());
-    }
     let sql = "SELECT seq FROM main.litepost_relay_cancelled WHERE seq > ?1 ORDER BY seq LIMIT ?2";
     connection.rows(DOING, sql, params![after.0, limit], |row| row.get(0).map(Seq))
 }
@@ -39,10 +26,6 @@ pub(crate) fn claim_scheduled(
     destination: &str,
     seqs: &[Seq],
 ) -> Result<Vec<Seq>, StoreError> {
-    if !is_available(connection)? {
-        return Ok(Vec::new());
-    }
-
     let tx = crate::write_lock::begin(connection).doing(DOING)?;
     let is_cancelled_sql = "SELECT 1 FROM main.litepost_relay_cancelled WHERE seq = ?1";
     let claim_sql = "INSERT OR IGNORE INTO main.litepost_relay_claimed (seq) SELECT ?1 \
@@ -64,10 +47,6 @@ pub(crate) fn claim_scheduled(
 /// Claims a replayed dead letter's event and its replay, if they are scheduled, so that neither can be cancelled. The
 /// event has no claim yet if it was skipped before it was due.
 pub(crate) fn claim_replayed(tx: &Connection, dead_id: i64) -> Result<(), StoreError> {
-    if !is_available(tx)? {
-        return Ok(());
-    }
-
     // The original event, if it is still in the log or set aside, and then the replay.
     let sql = "INSERT OR IGNORE INTO main.litepost_relay_claimed (seq) SELECT seq FROM main.litepost_dead d \
         WHERE dead_id = ?1 AND deliver_after > 0 AND (seq >= (SELECT min(seq) FROM main.litepost_outbox) \
@@ -79,10 +58,6 @@ pub(crate) fn claim_replayed(tx: &Connection, dead_id: i64) -> Result<(), StoreE
 
 /// Deletes the records of those events of `first..=last` that are no longer stored. The range must be pruned from the log.
 pub(crate) fn delete_records(tx: &Connection, first: i64, last: i64) -> Result<(), StoreError> {
-    if !is_available(tx)? {
-        return Ok(());
-    }
-
     let delete_from = |table: &str| {
         let sql = format!(
             "DELETE FROM main.{table} AS r WHERE seq BETWEEN ?1 AND ?2 \

@@ -10,6 +10,7 @@ use litepost_store::transfer::{TABLES, TransferredRow};
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, Row, Transaction, TransactionBehavior};
 
+use crate::aside::ALL_EVENTS;
 use crate::error::{ErrorContext as _, StoreError};
 use crate::stored::{deliver_after, key};
 use crate::value::from_sqlite;
@@ -55,10 +56,11 @@ pub fn require_open(connection: &Connection) -> Result<(), StoreError> {
 
 /// Whether an application has ever written an event to the outbox.
 pub fn has_events(connection: &Connection) -> Result<bool, StoreError> {
+    crate::schema::require_known(connection)?;
+
     let sql = format!(
-        "SELECT EXISTS (SELECT 1 FROM (SELECT topic FROM main.litepost_pruned UNION ALL SELECT topic FROM {}) \
-         WHERE instr(topic, ?1) <> 1)",
-        crate::aside::all_events(connection)?
+        "SELECT EXISTS (SELECT 1 FROM (SELECT topic FROM main.litepost_pruned UNION ALL SELECT topic FROM {ALL_EVENTS}) \
+         WHERE instr(topic, ?1) <> 1)"
     );
     connection.query_row(&sql, [INTERNAL_TOPIC_PREFIX], |row| row.get(0)).doing(DOING)
 }
@@ -120,8 +122,7 @@ pub fn each_row(
     excluded_destinations: &[String],
     visit: &mut dyn FnMut(&'static str, TransferredRow) -> Result<(), StoreError>,
 ) -> Result<(), StoreError> {
-    let has_cancellations = crate::cancelled::is_available(connection)?;
-    for table in TABLES.into_iter().filter(|table| has_cancellations || *table != "relay_cancelled") {
+    for table in TABLES {
         let mut statement = connection.prepare(&export_query(table)).doing(DOING)?;
         let column_name = |index| statement.column_name(index).map(str::to_owned);
         let column_names: Vec<String> =

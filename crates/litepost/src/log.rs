@@ -9,12 +9,14 @@ pub(crate) mod scan;
 use std::path::Path;
 use std::sync::Arc;
 
+use decode::{ChunkDecoder, columns};
 use litepost_core::{EventRef, LogChunk, Seq};
 use litepost_store::ledger::LaneHistory;
 use litepost_store::meta;
 use rusqlite::{Connection, OptionalExtension as _};
+use scan::LogScanner;
 
-use crate::aside;
+use crate::aside::{self, ALL_EVENTS};
 use crate::cached::CachedStatements as _;
 use crate::connection::{self, AccessMode};
 #[doc(hidden)]
@@ -22,8 +24,6 @@ pub use crate::durable::WalSyncer;
 use crate::error::{ErrorContext as _, StoreError};
 use crate::schema;
 use crate::snapshot::SqliteSnapshot;
-use decode::{ChunkDecoder, columns};
-use scan::LogScanner;
 
 /// SQL for the destination that a row of the log is addressed to, after any rename of that destination.
 macro_rules! only_for {
@@ -308,7 +308,7 @@ impl LogReader {
 /// Those of these rows that are there.
 fn read_each(connection: &Connection, seqs: &[Seq]) -> Result<Arc<LogChunk>, StoreError> {
     let mut decoder = ChunkDecoder::default();
-    let sql = format!("SELECT {} FROM {} WHERE seq = ?1", columns!(), aside::all_events(connection)?);
+    let sql = format!("SELECT {} FROM {ALL_EVENTS} WHERE seq = ?1", columns!());
     let mut statement = connection.prepare_cached(&sql).doing(DOING)?;
     for seq in seqs {
         if let Some(row) = statement.query([seq.0]).doing(DOING)?.next().doing(DOING)? {

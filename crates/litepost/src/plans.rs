@@ -10,7 +10,10 @@ use std::collections::BTreeSet;
 use litepost_core::pipeline::{BlockedGroup, BlockedState, DeadLetter, DeliveryCounters, Settlement};
 use litepost_core::{DeadReason, Millis, OrderingGroup, OrderingGroupKind, Seq};
 use litepost_store::browse::WaitReason;
+use litepost_store::dead::DeadFilter;
+use litepost_store::operations::{AuditAttribution, OperationScope, Operator, RewindTo};
 use litepost_store::snapshot::{AsideRead as _, CursorRead as _, DeadRead as _};
+use litepost_store::status;
 use rusqlite::Connection;
 use rusqlite::trace::{TraceEvent, TraceEventCodes};
 
@@ -21,9 +24,6 @@ use crate::log::LogReader;
 use crate::log::scan::LogScanner;
 use crate::snapshot::SqliteSnapshot;
 use crate::{NewEvent, SqliteStore, enqueue, schema};
-use litepost_store::dead::DeadFilter;
-use litepost_store::operations::{AuditAttribution, OperationScope, Operator, RewindTo};
-use litepost_store::status;
 
 const D: &str = "shop.audit";
 

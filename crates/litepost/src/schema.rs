@@ -23,14 +23,16 @@ pub(crate) use own::{change_own, record_pruning};
 #[cfg(feature = "rusqlite")]
 pub use repair::{RepairLoss, RepairReport, repair};
 #[cfg(feature = "rusqlite")]
-pub(crate) use state::{MAX_PENDING_TRIGGER, count_blocked_as_pending, has_known_trigger, max_pending_trigger};
+pub(crate) use state::{
+    MAX_PENDING_TRIGGER, count_blocked_as_pending, has_known_trigger, max_pending_trigger, require_complete,
+};
 #[cfg(feature = "rusqlite")]
 pub use state::{
     MigrationReport, SchemaState, install, max_pending, migrate, reformat, require_current, require_known,
     set_max_pending, version,
 };
 
-/// The schema version that `migrate` produces. Files of older versions can be used without it.
+/// The schema version that `migrate` produces. Files of older versions take events, but are not delivered from.
 pub const VERSION: u32 = 3;
 
 /// What keeps the version.

@@ -36,7 +36,7 @@ pub fn create(connection: &mut Connection) -> Result<(), StoreError> {
         None => {}
     }
     // Events that are set aside are still pending. A view may not name the database.
-    let events = crate::aside::all_events(&tx)?.replace("main.", "");
+    let events = crate::aside::ALL_EVENTS.replace("main.", "");
     let read = concat!(
         "SELECT seq, id, topic, nullif(key, '') AS key, version, type, payload, ",
         crate::stored::millis!("created_at"),
@@ -45,8 +45,8 @@ pub fn create(connection: &mut Connection) -> Result<(), StoreError> {
         ", 0), 0) AS deliver_after"
     );
     // A cancelled event has none of the pattern's states.
-    let is_listed = crate::cancelled::not_cancelled_sql(&tx, "seq")?.replace("main.", "");
-    let source = format!("FROM ({read} FROM {events} WHERE {is_listed}) o");
+    let cancelled_seqs = crate::cancelled::CANCELLED_SEQS.replace("main.", "");
+    let source = format!("FROM ({read} FROM {events} WHERE seq NOT IN {cancelled_seqs}) o");
     tx.execute_batch(&DDL.replace("FROM litepost_outbox o", &source)).doing(DOING)?;
     tx.commit().doing(DOING)
 }

@@ -22,7 +22,7 @@ use self::connect::ConnectionReport;
 pub(super) use self::connect::context;
 use crate::failure::CommandError;
 use crate::output::{self, BufferedStdout};
-use crate::{hints, older, outdated, places, report, store};
+use crate::{hints, older, places, report, store};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -112,11 +112,7 @@ pub(crate) fn run(command: &CheckCommand) -> Result<(), CommandError> {
     };
     let ok = problems.iter().all(|problem| problem.severity == Severity::Warning && (!strict || problem.is_advice()))
         && !plan.iter().flatten().any(unsound);
-    // After the verdict: a rolling upgrade has to run on format 1, also with --strict, and a new sink may want history.
-    for file in config.files().iter().filter(|file| outdated::is_format_1(&file.location)) {
-        let message = format!("{}: {}", file.location, outdated::RISK);
-        problems.push(ConfigProblem::warning(format!("app.{}", file.app), message).hint(outdated::FIX));
-    }
+    // After the verdict, because a new sink may want history.
     problems.extend(older::count_older_events(&config, command.connect).iter().map(older::OlderEventTotals::warning));
     problems.extend(config.files().iter().filter_map(instance_folder_warning));
     if command.json {
@@ -337,14 +333,19 @@ fn inspect_outbox(
         }
     };
     let word = match state {
-        SchemaState::Current(_) | SchemaState::Older(_) if is_copy(outbox) => {
+        SchemaState::Current(_) if is_copy(outbox) => {
             let error = litepost::StoreError::CopiedFile { path: path.to_owned() };
             if on_copy == OnCopy::Stop {
                 problems.push(ConfigProblem::error(key, error.to_string()).hint(error.hint()));
             }
             "copied".into()
         }
-        SchemaState::Current(version) | SchemaState::Older(version) => format!("ready, schema version {version}"),
+        SchemaState::Current(version) => format!("ready, schema version {version}"),
+        SchemaState::Older(found) => {
+            let error = litepost::StoreError::SchemaOlder { found, known: litepost::schema::VERSION };
+            problems.push(ConfigProblem::error(key, format!("{name}: {error}")).hint(hints::complete(error.hint())));
+            "needs migrate".into()
+        }
         // The relay makes its tables beside sqloutbox's.
         SchemaState::Absent if old => "sqloutbox's".into(),
         SchemaState::Absent => {

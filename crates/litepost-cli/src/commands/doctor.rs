@@ -353,14 +353,7 @@ fn inside(chart: &mut DoctorReport, path: &Path) -> Result<(), litepost::StoreEr
         chart.add("schema", CheckLevel::Error, error.to_string(), error.hint());
         return Ok(());
     }
-    let version =
-        if let schema::SchemaState::Older(older) = schema::version(&connection)? { older } else { schema::VERSION };
-    // Not a warning, which would fail the command throughout a rolling upgrade.
-    let notice = match version {
-        1 => format!("; {}; {}", crate::outdated::RISK, crate::hints::complete(crate::outdated::FIX)),
-        _ => String::new(),
-    };
-    chart.add("schema", CheckLevel::Fine, format!("version {version}{notice}"), "");
+    chart.add("schema", CheckLevel::Fine, format!("version {}", schema::VERSION), "");
     if let Err(error) = litepost::export::require_open(&connection) {
         chart.add("identity", CheckLevel::Error, error.to_string(), error.hint());
     }

@@ -132,7 +132,10 @@ pub(crate) fn run(command: &MigrateCommand) -> Result<(), CommandError> {
         match one(command, &location, limit, &bytes, location.file().and_then(|path| declared.get(path)), is_database)
             .map_err(|failure| failure.about(&location))
         {
-            Ok(done) => all.push(done),
+            Ok(done) => {
+                crate::copies::warn_if_copy(&location);
+                all.push(done);
+            }
             Err(failure) if place.database().is_some() => return Err(failure),
             // The other files are none of this one's business.
             Err(failure) => {
@@ -176,7 +179,6 @@ fn one(
     if !snapshots.is_empty() {
         crate::store::require_sqlite(location, "--snapshot")?;
     }
-    crate::copies::warn_if_copy(location);
     let path = match location {
         OutboxLocation::File(path) => path,
         #[cfg(feature = "postgres")]

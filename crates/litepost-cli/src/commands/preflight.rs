@@ -123,7 +123,7 @@ fn check_schema(location: &OutboxLocation) -> PreflightRow {
         Ok(match schema::version(&connection)? {
             SchemaState::Current(version) => (SchemaVerdict::Current, format!("up to date, schema version {version}")),
             SchemaState::Older(version) => {
-                (SchemaVerdict::Current, format!("usable, schema version {version}; `litepost migrate` upgrades it"))
+                (SchemaVerdict::NeedsMigration, format!("needs `litepost migrate`: schema version {version}"))
             }
             SchemaState::Absent if litepost::sqloutbox::is_newer(&connection)? => {
                 (SchemaVerdict::Incompatible, "written by an unsupported newer sqloutbox".into())

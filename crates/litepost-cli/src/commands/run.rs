@@ -38,7 +38,7 @@ use super::run_admin::{self, AdminArgs};
 use crate::failure::CommandError;
 use crate::platform::{self, ControlRequest, ControlRequests};
 use crate::telemetry::TelemetryGuard;
-use crate::{filesystem, outdated, output, places, report};
+use crate::{filesystem, hints, output, places, report};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -143,7 +143,6 @@ fn deliver(command: &RunCommand, others: OnRunningRelay) -> Result<(), CommandEr
     if command.supervised && !command.until_idle {
         supervised::detach_copies(&relay)?;
     }
-    warn_of_format_1(&relay);
     let writers = if others == OnRunningRelay::End { writers::writer_destinations(&config) } else { Vec::new() };
     let telemetry = TelemetryGuard::start();
     let runtime = crate::operation_args::runtime(tokio::runtime::Builder::new_multi_thread(), "restart the relay")?;
@@ -268,16 +267,6 @@ pub(super) fn allow_warm_files(relay: &RelayConfig) {
     }
 }
 
-/// Warns once. Only the first files are opened, so that thousands of them do not delay the start.
-fn warn_of_format_1(relay: &RelayConfig) {
-    const FILES_MAX: usize = 100;
-    if let Some(source) =
-        relay.sources.iter().take(FILES_MAX).find(|source| outdated::is_format_1(&source.outbox.location))
-    {
-        tracing::warn!(file = %source.outbox.location, hint = %crate::hints::complete(outdated::FIX), "{}", outdated::RISK);
-    }
-}
-
 /// A file that cannot be delivered from is told at once, and not in a log that nobody reads.
 fn ready(path: &Path, may_be_missing: bool) -> Result<(), StoreError> {
     if may_be_missing && !path.exists() {
@@ -300,6 +289,13 @@ fn ready(path: &Path, may_be_missing: bool) -> Result<(), StoreError> {
 fn usable(location: &OutboxLocation, looked: Result<(), StoreError>, waits: bool) -> Result<(), CommandError> {
     match looked {
         Err(StoreError::Missing { .. } | StoreError::NotMigrated | StoreError::OutboxInOtherSchema { .. }) if waits => {
+            Ok(())
+        }
+        // The other outboxes are served meanwhile, and a supervised application may be the one to migrate.
+        Err(error @ StoreError::SchemaOlder { .. }) if waits => {
+            let database = location.to_string();
+            let hint = hints::complete(&hints::for_outbox(error.hint(), &database));
+            tracing::warn!(database, hint, "waiting for the outbox to be migrated");
             Ok(())
         }
         // A lock or a full disk passes; the relay tries again by itself.

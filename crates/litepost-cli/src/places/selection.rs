@@ -357,7 +357,17 @@ impl OutboxSelection {
 }
 
 fn warn_of_skipped_file(path: &Path, error: &StoreError) {
-    report::say(&harmless(&format!("warning: skipping {}: {error}", path.display())));
+    report::say(&harmless(&format!("warning: {}", describe_skipped_file(path, error))));
+}
+
+/// Why a file is left out, and for one of an older format the command that upgrades it.
+pub(crate) fn describe_skipped_file(path: &Path, error: &StoreError) -> String {
+    let name = path.display().to_string();
+    if matches!(error, StoreError::SchemaOlder { .. }) {
+        format!("skipping {name}: {error}; {}", hints::complete(&hints::for_outbox(error.hint(), &name)))
+    } else {
+        format!("skipping {name}: {error}")
+    }
 }
 
 fn without_repeats<'a>(outboxes: impl Iterator<Item = &'a SelectedOutbox>) -> Vec<&'a SelectedOutbox> {

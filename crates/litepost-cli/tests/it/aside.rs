@@ -25,15 +25,6 @@ fn routed(keys: &str, tables: &[&str]) -> Project {
     project
 }
 
-/// As [`routed`], with an outbox of format 1.
-pub(crate) fn routed_format_1(keys: &str, tables: &[&str]) -> Project {
-    let project = routed(keys, tables);
-    std::fs::remove_file(project.path("shop.db")).unwrap();
-    let format_1 = litepost_testkit::FORMAT_1;
-    outbox(&project).execute_batch(&format!("PRAGMA journal_mode = WAL; {format_1}")).unwrap();
-    project
-}
-
 pub(crate) fn outbox(project: &Project) -> Connection {
     project.database("shop.db")
 }
@@ -170,40 +161,6 @@ fn blocked_events_follow_their_topic_to_another_destination() {
 }
 
 #[test]
-fn a_format_1_file_keeps_unrouted_events_in_the_log_until_it_is_migrated() {
-    let project = routed_format_1("", &["a"]);
-    write(&project, &[("a", "k", 1), ("b", "k", 2), ("a", "k", 3), ("b", "k", 4), ("a", "j", 5)]);
-    settle(&project);
-    assert_eq!((seqs(&project, "outbox"), unrouted(&project)), (vec![2, 3, 4, 5], vec![("b".into(), 2)]));
-    assert!(project.good(&["status"]).contains("litepost migrate"));
-    route(&project, "", &["a", "b"]);
-    write(&project, &[("b", "k", 6)]);
-    assert!(project.bad(1, &["run", "--until-idle"]).contains("run `litepost migrate`"));
-    let check = project.litepost(&["check", "--connect"]);
-    assert!(check.code == 1 && check.stdout.contains("cannot deliver them in order"), "{check:#?}");
-    assert_eq!(applied(&project), "1 3 5");
-    project.good(&["preflight"]);
-    assert_eq!(project.column::<i64>("shop.db", "SELECT version FROM litepost_schema"), [1]);
-    assert!(project.good(&["migrate"]).contains("from schema version 1 to 3"));
-    settle(&project);
-    assert_eq!((applied(&project), unrouted(&project)), ("1 3 5 2 4 6".into(), vec![]));
-}
-
-#[test]
-fn a_format_1_file_takes_a_new_topic_once_its_unrouted_events_are_dropped() {
-    let project = routed_format_1("", &["a"]);
-    write(&project, &[("b", "k", 1), ("a", "k", 2)]);
-    settle(&project);
-    route(&project, "retain_unrouted = '0s'", &["a", "b"]);
-    write(&project, &[("b", "k", 3)]);
-    settle(&project);
-    route(&project, "", &["a", "b", "c"]);
-    write(&project, &[("c", "k", 4)]);
-    settle(&project);
-    assert_eq!(applied(&project), "2 3 4");
-}
-
-#[test]
 fn a_renamed_destination_keeps_its_routing_history() {
     let project = routed("retain = '1h'", &["a"]);
     write(&project, &[("b", "k", 1), ("a", "k", 2)]);
@@ -298,17 +255,13 @@ mod system {
 
     #[test]
     fn a_held_key_is_replayed_in_order_after_pruning() {
-        for project in [routed(HOLDS, &["a"]), routed_format_1(HOLDS, &["a"])] {
-            target(&project, "INSERT INTO bad VALUES (1)");
-            write(
-                &project,
-                &[("a", "k", 1), ("a", "j", 2), ("b", "k", 0), ("a", "k", 3), ("a", "k", 4), ("a", "j", 5)],
-            );
-            settle(&project);
-            repair(&project);
-            project.good(&["dead", "replay", "--destination", "shop.copy", "--key", "k", "--in-order"]);
-            settle(&project);
-            assert_eq!(applied(&project), "2 5 1 3 4");
-        }
+        let project = routed(HOLDS, &["a"]);
+        target(&project, "INSERT INTO bad VALUES (1)");
+        write(&project, &[("a", "k", 1), ("a", "j", 2), ("b", "k", 0), ("a", "k", 3), ("a", "k", 4), ("a", "j", 5)]);
+        settle(&project);
+        repair(&project);
+        project.good(&["dead", "replay", "--destination", "shop.copy", "--key", "k", "--in-order"]);
+        settle(&project);
+        assert_eq!(applied(&project), "2 5 1 3 4");
     }
 }

@@ -6,7 +6,7 @@ mod selection;
 use litepost_testkit::cli::Project;
 use serde_json::{Value, json};
 
-use crate::aside::{outbox, route, routed_format_1, settle, write};
+use crate::aside::{outbox, route, settle, write};
 use crate::recovery::{self, HOLD, applied, run, target};
 use crate::system::moved::{before, move_b};
 
@@ -40,20 +40,19 @@ fn repair_and_replay(project: &Project) -> String {
 
 #[test]
 fn an_edited_dead_letter_keeps_its_place() {
-    for project in [holding(), routed_format_1(HOLD, &["a"])] {
-        target(&project, "INSERT INTO bad VALUES (1)");
-        write(&project, &[("a", "k", 1), ("a", "k", 3)]);
-        settle(&project);
-        write(&project, &[("a", "k", 4)]);
-        let payload = statement(7);
-        let edit = ["dead", "edit", "1", "--in-order", "--payload", &payload, "--json"];
-        let mut predicted: Value = serde_json::from_str(&project.good(&[&edit[..], &["--dry-run"]].concat())).unwrap();
-        predicted["dry_run"] = false.into();
-        assert_eq!(predicted, serde_json::from_str::<Value>(&project.good(&edit)).unwrap());
-        assert!(project.bad(1, &["skip", "shop.copy", "3"]).contains("event 3 was appended again"));
-        settle(&project);
-        assert_eq!(applied(&project), "7 3 4");
-    }
+    let project = holding();
+    target(&project, "INSERT INTO bad VALUES (1)");
+    write(&project, &[("a", "k", 1), ("a", "k", 3)]);
+    settle(&project);
+    write(&project, &[("a", "k", 4)]);
+    let payload = statement(7);
+    let edit = ["dead", "edit", "1", "--in-order", "--payload", &payload, "--json"];
+    let mut predicted: Value = serde_json::from_str(&project.good(&[&edit[..], &["--dry-run"]].concat())).unwrap();
+    predicted["dry_run"] = false.into();
+    assert_eq!(predicted, serde_json::from_str::<Value>(&project.good(&edit)).unwrap());
+    assert!(project.bad(1, &["skip", "shop.copy", "3"]).contains("event 3 was appended again"));
+    settle(&project);
+    assert_eq!(applied(&project), "7 3 4");
 }
 
 #[test]

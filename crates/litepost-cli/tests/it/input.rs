@@ -220,21 +220,6 @@ fn the_max_pending_trigger_of_format_1_is_accepted_and_upgraded() {
 }
 
 #[test]
-fn format_1_is_reported_until_it_is_migrated() {
-    let project = format_1_shop();
-    let notices = || {
-        [&["check", "--strict"][..], &["doctor"], &["run", "--until-idle"]].map(|command| {
-            let Answer { stdout, stderr, .. } = project.litepost(command);
-            ["empty dedup_key", "`litepost migrate`"].iter().all(|part| stdout.contains(part) || stderr.contains(part))
-        })
-    };
-    assert_eq!(notices(), [true; 3]);
-    project.good(&["check", "--strict"]);
-    project.good(&["migrate"]);
-    assert_eq!(notices(), [false; 3]);
-}
-
-#[test]
 fn check_warns_of_other_systems_wildcards() {
     let project = project_with_file_sinks();
     project.configure(&format!("{CONFIG}topics = ['a.#', 'b/+/c', 'd.>', 'c#', 'e.*']\n"));

@@ -20,7 +20,8 @@ fn deliver(project: &Project) {
     project.litepost(&["run", "--until-idle"]);
 }
 
-/// Delivered events 1 to 3, a dead letter, a scheduled event 50, an unrouted event 60, and the pending event 4.
+/// Delivered events 1 to 3, a dead letter, a scheduled event 50, an unrouted event 60, and the pending event 4. In
+/// format 1 they are all pending.
 fn used(format_1: bool, config: &str) -> Project {
     let project = Project::with_config(config);
     project.execute("copy.db", "CREATE TABLE t (n CHECK (n > 0))");
@@ -28,16 +29,18 @@ fn used(format_1: bool, config: &str) -> Project {
         outbox(&project).execute_batch(&format!("PRAGMA journal_mode = WAL; {}", litepost_testkit::FORMAT_1)).unwrap();
     } else {
         project.good(&["migrate"]);
+        deliver(&project);
     }
-    deliver(&project);
     enqueue(&project, "t", 1, None);
     enqueue(&project, "t", 50, Some(i64::MAX / 2));
     enqueue(&project, "other", 60, None);
     for n in [0, 2, 3] {
         enqueue(&project, "t", n, None);
     }
-    deliver(&project);
-    project.good(&["prune"]);
+    if !format_1 {
+        deliver(&project);
+        project.good(&["prune"]);
+    }
     enqueue(&project, "t", 4, None);
     project
 }
@@ -86,7 +89,8 @@ mod extended {
 
 fn repair_random_damage(seeds: std::ops::Range<u64>) {
     for seed in seeds {
-        let project = used(seed % 4 == 3, CONFIG);
+        let is_format_1 = seed % 4 == 3;
+        let project = used(is_format_1, CONFIG);
         let damaged = damage(&project, seed, [2, 4, 8][usize::try_from(seed % 3).unwrap()]);
         let lost = |table: &str| damaged.iter().any(|name| name == table);
         let report = repair(&project);
@@ -111,7 +115,9 @@ fn repair_random_damage(seeds: std::ops::Range<u64>) {
         let count = applied.len();
         applied.dedup();
         assert!(count == applied.len() || context.contains("applied twice"), "{context}");
-        let wanted: Vec<i64> = (1..=3).chain((!lost("litepost_outbox")).then_some(4)).chain(100..110).collect();
+        let last_delivered = if is_format_1 { 0 } else { 3 };
+        let last_kept = if lost("litepost_outbox") { last_delivered } else { 4 };
+        let wanted: Vec<i64> = (1..=last_kept).chain(100..110).collect();
         assert_eq!(applied, wanted, "{context}");
         if !lost("litepost_outbox") && !lost("litepost_aside") {
             let stored = "SELECT DISTINCT CAST(key AS INTEGER) AS n FROM (SELECT key FROM litepost_outbox \

@@ -40,16 +40,12 @@ impl DecisionAdmin for PostgresSnapshot<'_> {
         self.execute_and_count("deleting skip marks", sql, &[&destination, &i64::from(limit)])
     }
 
-    /// Whether there was a scheduled event to cancel; `None` if the outbox's format cannot cancel.
-    fn cancel(&self, cancellation: &Cancellation) -> Result<Option<bool>, StoreError> {
-        if !crate::cancelled::supports_cancellation(&self.tx)? {
-            return Ok(None);
-        }
-
+    /// Whether there was a scheduled event to cancel.
+    fn cancel(&self, cancellation: &Cancellation) -> Result<bool, StoreError> {
         let [id, topic, dedup_key] = cancellation.columns();
         let changed_rows =
             self.execute_and_count("cancelling events", crate::contract::CANCEL, &[&id, &topic, &dedup_key])?;
-        Ok(Some(changed_rows > 0))
+        Ok(changed_rows > 0)
     }
 
     fn accept_gap(&self, first: Seq, last: Seq, attribution: &AuditAttribution, now: Millis) -> Result<(), StoreError> {

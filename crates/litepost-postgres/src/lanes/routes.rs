@@ -48,17 +48,13 @@ impl StateTransaction for Tx<'_> {
 impl StoredState for Db {
     fn begin_read(&self, doing: &'static str) -> Result<Box<dyn StateTransaction + '_>, StoreError> {
         let snapshot = self.begin_read_only(doing)?;
-        // A dropped partition would vanish even from an earlier snapshot.
+        // The rows of a table that is truncated or rewritten would vanish even from an earlier snapshot.
         self.execute_batch(doing, "LOCK TABLE ONLY litepost_log_data IN ACCESS SHARE MODE")?;
         Ok(Box::new(snapshot))
     }
 
     fn begin_write(&self, doing: &'static str) -> Result<Box<dyn StateTransaction + '_>, StoreError> {
         Ok(Box::new(lock::begin_locked(self, doing)?))
-    }
-
-    fn can_set_aside(&self) -> Result<bool, StoreError> {
-        Ok(true)
     }
 
     fn reached_limit(&self) -> Result<Option<ReachedLimit>, StoreError> {

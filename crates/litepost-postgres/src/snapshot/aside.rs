@@ -6,19 +6,19 @@ use litepost_store::{StoreError, routing};
 
 use super::PostgresSnapshot;
 use super::events::decode_topic_count;
-use crate::db::{Db, RowColumns as _};
+use crate::db::RowColumns as _;
 
 const DOING: &str = "reading set-aside events";
 
 /// The unrouted events of the topic `$1`, or all if it is NULL.
-fn from_unrouted_sql(db: &Db) -> Result<String, StoreError> {
-    let not_cancelled = crate::cancelled::not_cancelled_sql(db, "u.seq")?;
-    Ok(format!("FROM litepost_unrouted u WHERE taken = 0 AND ($1 IS NULL OR topic = $1) AND {not_cancelled}"))
+fn from_unrouted_sql() -> String {
+    let not_cancelled = crate::cancelled::not_cancelled_sql("u.seq");
+    format!("FROM litepost_unrouted u WHERE taken = 0 AND ($1 IS NULL OR topic = $1) AND {not_cancelled}")
 }
 
 impl AsideRead for PostgresSnapshot<'_> {
-    fn count_aside(&self) -> Result<Option<i64>, StoreError> {
-        self.tx.query_value(DOING, "SELECT count(*) FROM litepost_aside", &[])
+    fn count_aside(&self) -> Result<i64, StoreError> {
+        self.query_number(DOING, "SELECT count(*) FROM litepost_aside", &[])
     }
 
     fn unrouted_retention(&self) -> Result<Option<i64>, StoreError> {
@@ -26,21 +26,17 @@ impl AsideRead for PostgresSnapshot<'_> {
     }
 
     fn unrouted_topics(&self) -> Result<Vec<TopicCount>, StoreError> {
-        let sql = format!(
-            "SELECT topic, count(*), min(since) {} GROUP BY topic ORDER BY topic",
-            from_unrouted_sql(&self.tx)?
-        );
+        let sql = format!("SELECT topic, count(*), min(since) {} GROUP BY topic ORDER BY topic", from_unrouted_sql());
         let any_topic: Option<&str> = None;
         self.query_rows(DOING, &sql, &[&any_topic], decode_topic_count)
     }
 
     fn count_unrouted(&self, topic: Option<&str>) -> Result<i64, StoreError> {
-        self.query_number(DOING, &format!("SELECT count(*) {}", from_unrouted_sql(&self.tx)?), &[&topic])
+        self.query_number(DOING, &format!("SELECT count(*) {}", from_unrouted_sql()), &[&topic])
     }
 
     fn unrouted_after(&self, topic: Option<&str>, after: Seq, limit: i64) -> Result<Vec<UnroutedEvent>, StoreError> {
-        let sql =
-            format!("SELECT seq, topic, since {} AND seq > $2 ORDER BY seq LIMIT $3", from_unrouted_sql(&self.tx)?);
+        let sql = format!("SELECT seq, topic, since {} AND seq > $2 ORDER BY seq LIMIT $3", from_unrouted_sql());
         self.query_rows(DOING, &sql, &[&topic, &after.0, &limit], |row| {
             Ok(UnroutedEvent { seq: row.seq(0)?, topic: row.column(1)?, since: row.millis(2)? })
         })

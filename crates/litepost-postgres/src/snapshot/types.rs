@@ -12,7 +12,7 @@ use tokio_postgres::Row;
 use super::cursors::{decode_group_kind, not_cancelled_condition};
 use super::{PostgresSnapshot, STORED_EVENTS};
 use crate::db::RowColumns as _;
-use crate::{cancelled, log};
+use crate::log;
 
 const DOING: &str = "reading the types of events";
 
@@ -28,7 +28,7 @@ impl TypeRead for PostgresSnapshot<'_> {
              coalesce((SELECT type FROM litepost_aside WHERE seq = first_seq), \
                (SELECT type FROM litepost_log_data WHERE seq = first_seq), '') \
              FROM litepost_blocked WHERE destination = $1 AND state = $2 AND waiting > 0 AND {} LIMIT {limit}",
-            not_cancelled_condition(&self.tx)?
+            not_cancelled_condition()
         );
         // The planner overrates the lookups, and would compile the query for longer than it runs.
         self.tx.execute_batch(DOING, "SET LOCAL jit = off")?;
@@ -44,11 +44,7 @@ impl TypeRead for PostgresSnapshot<'_> {
     }
 
     fn each_intake_event(&self, limit: u32, visit: &mut dyn FnMut(Event)) -> Result<(), StoreError> {
-        let not_cancelled = if cancelled::supports_cancellation(&self.tx)? {
-            "NOT EXISTS (SELECT FROM litepost_relay_cancelled c WHERE c.arrival = o.arrival)"
-        } else {
-            "true"
-        };
+        let not_cancelled = "NOT EXISTS (SELECT FROM litepost_relay_cancelled c WHERE c.arrival = o.arrival)";
         let sql = format!(
             "SELECT topic, type, nullif(headers, ''), nullif(only_for, ''), litepost_millis(deliver_after) \
              FROM litepost_outbox o WHERE {not_cancelled} ORDER BY arrival LIMIT {limit}"

@@ -54,10 +54,9 @@ async fn an_upgrade_keeps_a_relay_role_working_and_makes_earlier_events_cancella
     );
     app.batch_execute(&setup).await.unwrap();
     let relay = PostgresStore::new("relay", connect(&server.url().replace("postgres@", "relay@")));
-    let mut lanes = relay.lanes().unwrap();
     assert_eq!(relay.schema_state().unwrap(), SchemaState::Older(1));
-    assert_eq!(relay.sequence_all().unwrap(), Seq(1));
-    assert_eq!(lanes.claim_scheduled("d", &[Seq(1)]).unwrap(), Some(vec![]));
+    assert!(matches!(relay.lanes().err(), Some(litepost_store::StoreError::SchemaOlder { found: 1, known: 2 })));
+    app.batch_execute("SELECT litepost_move(1, 1000000)").await.unwrap();
     app.batch_execute(&SCHEDULE.replace("'a'", "'b'").replace("'k'", "NULL")).await.unwrap();
     let tx = app.transaction().await.unwrap();
     assert_eq!(cancel(&tx, &Cancellation::by_id("a")).await, Err(EnqueueError::CancelNotMigrated));
@@ -71,5 +70,5 @@ async fn an_upgrade_keeps_a_relay_role_working_and_makes_earlier_events_cancella
     assert_eq!(cancel(&tx, &Cancellation::by_id("a")).await, Ok(false));
     tx.commit().await.unwrap();
     assert_eq!(relay.sequence_all().unwrap(), Seq(2));
-    assert_eq!(lanes.claim_scheduled("d", &[Seq(1), Seq(2)]).unwrap(), Some(vec![Seq(1), Seq(2)]));
+    assert_eq!(relay.lanes().unwrap().claim_scheduled("d", &[Seq(1), Seq(2)]).unwrap(), Some(vec![Seq(1), Seq(2)]));
 }

@@ -96,7 +96,8 @@ fn a_migration_keeps_an_original_original_and_a_copy_a_copy() {
             "DROP SCHEMA public CASCADE; CREATE SCHEMA public; {}",
             ddl.split("-- Migration 2:").next().unwrap()
         ));
-        store.claim().unwrap();
+        // The mark that a relay of 0.1.1 leaves.
+        db.run("INSERT INTO litepost_meta VALUES ('file_mark', litepost_mark())");
         db.run(&format!("UPDATE litepost_meta SET value = '1' || value WHERE name = 'file_mark' AND {is_copy}"));
         store.migrate().unwrap();
         assert_eq!(store.is_copy().unwrap(), is_copy);

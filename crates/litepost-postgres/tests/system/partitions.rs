@@ -9,10 +9,10 @@ use crate::support::{Outbox, format_1};
 const PARTITIONS: &str = "SELECT array_agg(first_seq ORDER BY first_seq) FROM litepost_partitions()";
 
 #[test]
-fn pruned_partitions_of_format_1_are_dropped_without_waiting_for_anyone() {
-    let outbox = Outbox::of_format_1();
+fn pruned_events_are_deleted_without_waiting_for_anyone() {
+    let outbox = Outbox::start();
     let [db, reader, producer] = [(); 3].map(|()| Session::open(&outbox.server.url()));
-    db.run("INSERT INTO litepost_meta VALUES ('partition_events', '10'), ('max_pending_bytes', '1000000')");
+    db.run("INSERT INTO litepost_meta VALUES ('max_pending_bytes', '1000000')");
     // The lock that pg_dump takes.
     reader
         .run("BEGIN; LOCK litepost_log_data, litepost_head, litepost_outbox IN ACCESS SHARE MODE; TABLE litepost_log");
@@ -26,12 +26,10 @@ fn pruned_partitions_of_format_1_are_dropped_without_waiting_for_anyone() {
         "INSERT INTO litepost_aside SELECT * FROM litepost_log WHERE seq IN (4, 12); \
             INSERT INTO litepost_meta VALUES ('aside_upto', '25'); UPDATE litepost_head SET pruned = 25",
     );
-    outbox.store.reclaim().unwrap();
-    assert_eq!(db.run(PARTITIONS), "{1,11,21,31}");
     assert!(outbox.store.health().unwrap().log_bloat_bytes > 0);
-    reader.run("COMMIT");
     outbox.store.reclaim().unwrap();
-    assert_eq!(db.run(PARTITIONS), "{21,31}");
+    assert_eq!(db.run("SELECT min(seq) FROM litepost_log_data"), "26");
+    reader.run("COMMIT");
     assert_eq!(db.run("SELECT * FROM litepost_pending()"), "10|1000");
 
     let mut log = outbox.store.log().unwrap();
@@ -42,12 +40,6 @@ fn pruned_partitions_of_format_1_are_dropped_without_waiting_for_anyone() {
     assert_eq!([0, 12, 25].map(&mut read), [(vec![4, 12], 25), (vec![26, 27, 28], 25), (vec![26, 27, 28], 0)]);
     let fetched = log.fetch(&[30, 22, 12].map(Seq)).unwrap();
     assert_eq!(fetched.iter().map(|event| event.seq.0).collect::<Vec<_>>(), [12, 30]);
-
-    // Large events in a partition that is far from full.
-    assert_eq!(db.run("SELECT min(seq) FROM litepost_log_data"), "21");
-    db.run("INSERT INTO litepost_meta VALUES ('reclaim_bytes', '499')");
-    outbox.store.reclaim().unwrap();
-    assert_eq!(db.run("SELECT min(seq) FROM litepost_log_data"), "26");
 
     let problems = || -> Vec<_> {
         outbox
@@ -63,10 +55,10 @@ fn pruned_partitions_of_format_1_are_dropped_without_waiting_for_anyone() {
     producer.run("ROLLBACK");
     assert_eq!(problems(), ["fsync"]);
     db.run(
-        "DROP TABLE litepost_log_21_30; ALTER TABLE litepost_outbox ALTER arrival SET CACHE 20; \
+        "ALTER TABLE litepost_outbox ALTER arrival SET CACHE 20; \
             INSERT INTO litepost_outbox (topic, payload, created_at) VALUES ('t', 'old', 1)",
     );
-    assert_eq!(problems(), ["sequencer", "partitions", "identity_cache", "fsync"]);
+    assert_eq!(problems(), ["sequencer", "identity_cache", "fsync"]);
 }
 
 #[test]
@@ -75,7 +67,7 @@ fn a_migrated_log_keeps_its_events_and_privileges_and_needs_no_ddl() {
     let [db, old] = [(); 2].map(|()| Session::open(&outbox.server.url()));
     let append = |first: i64, last: i64| {
         db.run(&format!("{INSERT} SELECT 't', n FROM generate_series({first}, {last}) n"));
-        assert_eq!(outbox.sequence(), last);
+        assert_eq!(outbox.sequence_in_any_format(), last);
     };
     db.run(
         "INSERT INTO litepost_meta VALUES ('partition_events', '4'); CREATE ROLE reader; CREATE ROLE stranger; \

@@ -17,7 +17,7 @@ impl Outbox {
         Self::on(Postgres::start_with(&["fsync=off"]))
     }
 
-    /// As the release installs it.
+    /// As 0.1.1 installs it.
     pub(crate) fn of_format_1() -> Self {
         let server = Postgres::start_with(&["fsync=off"]);
         crate::session::Session::open(&server.url()).run(&format_1());
@@ -38,6 +38,12 @@ impl Outbox {
     /// Runs SQL as the superuser, and returns psql's output.
     pub(crate) fn sql(&self, sql: &str) -> String {
         self.server.psql(sql)
+    }
+
+    /// As [`Outbox::sequence`], through the outbox's own function, which format 1 has too.
+    pub(crate) fn sequence_in_any_format(&self) -> i64 {
+        self.sql("SELECT litepost_move(1000000, 1000000000)");
+        self.sql("SELECT seq FROM litepost_head").parse().unwrap()
     }
 
     /// Moves all committed events to the log, and returns the newest position.

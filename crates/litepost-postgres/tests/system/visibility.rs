@@ -107,9 +107,9 @@ fn emptied_tables_deliver_after_a_migration() {
         db.run(&format!("SET session_replication_role = replica; TRUNCATE {tables} RESTART IDENTITY; RESET ALL"));
     };
     db.enqueue("old");
-    outbox.sequence();
+    outbox.sequence_in_any_format();
     for kept in ["schema", "nothing", "schema|meta", "head", "schema|meta|head"] {
-        let before = outbox.store.log().unwrap().origin().unwrap();
+        let before = db.run("SELECT value FROM litepost_meta WHERE name = 'origin'");
         empty(kept);
         outbox.store.migrate().unwrap();
         db.enqueue(kept);

@@ -14,8 +14,7 @@ use crate::world::World;
 const ARRIVES_WITHIN: Duration = Duration::from_secs(60);
 
 /// Parts of the errors with which a change of filters stops a destination until an operator acts.
-const NEEDS_OPERATOR: [&str; 4] =
-    ["has been resumed", "behind a dead letter", "the previous configuration", "run `litepost migrate`"];
+const NEEDS_OPERATOR: [&str; 3] = ["has been resumed", "behind a dead letter", "the previous configuration"];
 
 /// Repairs the faults, and writes an event with a new key for each topic. Each must arrive, unless an operator is needed.
 pub(crate) fn check(world: &mut World<'_>) {

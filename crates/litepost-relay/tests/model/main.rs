@@ -46,8 +46,8 @@ fn run(plan: &Plan, server: Option<&Postgres>) {
     let folder = tempfile::tempdir().unwrap();
     let outbox = match server {
         #[cfg(feature = "postgres")]
-        Some(server) => Outbox::postgres(server, relays::runtime(), plan.format_1),
-        _ => Outbox::sqlite(folder.path(), plan.format_1),
+        Some(server) => Outbox::postgres(server, relays::runtime()),
+        _ => Outbox::sqlite(folder.path()),
     };
     World::new(plan, folder, outbox).run();
 }

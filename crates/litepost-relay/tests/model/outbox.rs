@@ -48,11 +48,11 @@ fn on_server(location: &stores::OutboxLocation) -> &stores::PostgresOutbox {
 }
 
 impl Outbox {
-    pub(crate) fn sqlite(folder: &Path, format_1: bool) -> Self {
+    pub(crate) fn sqlite(folder: &Path) -> Self {
         let name = folder.join("shop.db");
         let connection = Connection::open(&name).unwrap();
         connection.busy_timeout(Duration::from_secs(60)).unwrap();
-        let schema = if format_1 { litepost_testkit::FORMAT_1.to_owned() } else { litepost::schema::ddl() };
+        let schema = litepost::schema::ddl();
         connection.execute_batch(&format!("PRAGMA journal_mode = WAL; BEGIN; {schema}; COMMIT")).unwrap();
         Self {
             database: "shop.db".into(),
@@ -63,7 +63,7 @@ impl Outbox {
 
     /// An outbox in a new schema of the server.
     #[cfg(feature = "postgres")]
-    pub(crate) fn postgres(server: &Postgres, runtime: Runtime, format_1: bool) -> Self {
+    pub(crate) fn postgres(server: &Postgres, runtime: Runtime) -> Self {
         static SCHEMAS: AtomicU32 = AtomicU32::new(0);
         let role = format!("shop{}", SCHEMAS.fetch_add(1, Ordering::Relaxed));
         server.psql(&format!("CREATE ROLE {role} LOGIN; CREATE SCHEMA AUTHORIZATION {role}"));
@@ -71,8 +71,7 @@ impl Outbox {
         let location = stores::PostgresUrl::parse(&database, Path::new(".")).unwrap().unwrap().location();
         let client = runtime.block_on(on_server(&location).connect()).unwrap();
         let outbox = Self { database, location, client: Client::Postgres(runtime, client) };
-        let schema = litepost_postgres::schema::ddl();
-        outbox.execute(if format_1 { schema.split_once("\n-- Migration 2:").unwrap().0 } else { &schema });
+        outbox.execute(&litepost_postgres::schema::ddl());
         outbox
     }
 
@@ -81,14 +80,6 @@ impl Outbox {
             Client::Sqlite(connection) => connection.execute_batch(sql).unwrap(),
             #[cfg(feature = "postgres")]
             Client::Postgres(runtime, client) => runtime.block_on(client.batch_execute(sql)).unwrap(),
-        }
-    }
-
-    pub(crate) fn migrate(&mut self) {
-        match &mut self.client {
-            Client::Sqlite(connection) => drop(litepost::schema::migrate(connection).unwrap()),
-            #[cfg(feature = "postgres")]
-            Client::Postgres(..) => drop(on_server(&self.location).store().migrate().unwrap()),
         }
     }
 

@@ -59,7 +59,6 @@ pub(crate) enum Step {
     Freeze,
     Wait,
     Prune,
-    Migrate,
     /// The relays are killed, and another server takes over. It may lag by one drain.
     Failover(bool),
     // Destinations
@@ -119,8 +118,6 @@ pub(crate) enum Step {
 pub(crate) struct Plan {
     /// Whether delivered events stay in the log.
     pub(crate) retain: bool,
-    /// Whether the outbox starts with format 1.
-    pub(crate) format_1: bool,
     /// Whether sinks have `start = "continue"`, and each its own address. Those that share a receiver here still do.
     pub(crate) continues: bool,
     pub(crate) on_reject: OnReject,
@@ -130,7 +127,7 @@ pub(crate) struct Plan {
 impl Plan {
     /// A plan with the default settings.
     pub(crate) fn of(steps: &[Step]) -> Self {
-        Self { retain: false, format_1: false, continues: false, on_reject: OnReject::Retry, steps: steps.to_vec() }
+        Self { retain: false, continues: false, on_reject: OnReject::Retry, steps: steps.to_vec() }
     }
 
     pub(crate) fn random(seed: u64) -> Self {
@@ -165,8 +162,7 @@ impl Plan {
             }
         }
         let on_reject = choice.one_of(&[OnReject::Retry, OnReject::Retry, OnReject::DeadLetter, OnReject::Hold]);
-        let plan =
-            Self { retain: choice.below(3) == 0, format_1: choice.below(8) == 0, continues: false, on_reject, steps };
+        let plan = Self { retain: choice.below(3) == 0, continues: false, on_reject, steps };
         if seed % 4 == 3 { plan.with_moves(&mut choice) } else { plan }
     }
 
@@ -196,7 +192,7 @@ impl Plan {
             ]));
         }
         let on_reject = choice.one_of(&[OnReject::Retry, OnReject::Retry, OnReject::DeadLetter, OnReject::Hold]);
-        Self { retain: true, format_1: false, continues: false, on_reject, steps }
+        Self { retain: true, continues: false, on_reject, steps }
     }
 
     /// Sinks with one receiver that are renamed, split and rolled back. No relay is killed, so nothing may repeat.
@@ -248,7 +244,7 @@ impl Plan {
             undo.push((before, rollback));
         }
         let on_reject = choice.one_of(&[OnReject::Retry, OnReject::Retry, OnReject::DeadLetter, OnReject::Hold]);
-        Self { retain: choice.below(4) != 0, format_1: false, continues: false, on_reject, steps }
+        Self { retain: choice.below(4) != 0, continues: false, on_reject, steps }
     }
 
     /// As [`Plan::with_edits`], between sinks that only `start = "continue"` relates. Some stay removed while others are pruned.
@@ -340,7 +336,7 @@ impl Choice {
     }
 
     fn step(&mut self) -> Step {
-        use Step::{Add, AddFromNow, Crash, Discard, Drain, Drop, Forget, Freeze, Kill, Lanes, LoseAnswer, Migrate};
+        use Step::{Add, AddFromNow, Crash, Discard, Drain, Drop, Forget, Freeze, Kill, Lanes, LoseAnswer};
         use Step::{Move, Order, Outage, Pause, PauseKey, PauseTopic, Priority, Prune, Reject, Remove, Rename, Repair};
         use Step::{Replace, Replay, ReplayInOrder, Resume, Retry, Rewind, Skip, Slow, Start, Stop, Wait, Write};
         let (d, other, topic, key) = (self.slot(), self.slot(), self.topic(), self.below(KEYS));
@@ -352,7 +348,7 @@ impl Choice {
             27..36 => Write(topic, key, self.one_of(&special)),
             36 => Write(topic, key, self.one_of(&[Kind::Duplicate, Kind::Plain])),
             37..53 => self.one_of(&[Drain, Drain, Drain, Drain, Crash, Crash, Start, Start, Stop, Kill, Freeze]),
-            53..58 => self.one_of(&[Prune, Prune, Prune, Wait, Migrate, Step::Cancel]),
+            53..58 => self.one_of(&[Prune, Prune, Prune, Wait, Step::Cancel]),
             58..66 => self.one_of(&[Reject(d, key), Reject(d, key), Outage(d), LoseAnswer(d), Slow(d), Repair]),
             66..73 => self.one_of(&[Pause(d), Pause(d), PauseKey(d, key), PauseTopic(d, topic), Resume]),
             73..77 => self.one_of(&[Retry(d), Skip(d, key), Replay(d), ReplayInOrder(d, key), Discard(d), Rewind(d)]),

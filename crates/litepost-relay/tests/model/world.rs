@@ -68,7 +68,6 @@ impl<'a> World<'a> {
             liveness::check(&mut self);
         }
         self.take(Step::Stop);
-        self.take(Step::Migrate);
         self.take(Step::Repair);
         std::thread::sleep(Duration::from_millis((self.due_at - clock::wall().0).max(0).unsigned_abs()));
         self.replay_in_order();
@@ -100,7 +99,6 @@ impl<'a> World<'a> {
             }
             Step::Cancel => {
                 if let Some(number) = self.oracle.events.iter().rposition(|event| event.kind == Kind::Later) {
-                    self.outbox.migrate();
                     self.outbox.cancel(number);
                     self.oracle.cancel(number);
                 }
@@ -135,7 +133,6 @@ impl<'a> World<'a> {
             Step::Wait => std::thread::sleep(Duration::from_millis(60)),
             Step::Failover(lags) => failover::fail_over(self, lags),
             Step::Prune => operators::prune(self),
-            Step::Migrate => self.outbox.migrate(),
             Step::Reject(slot, key) => self.places.reject(slot, &key_of(key)),
             Step::Outage(slot) => self.places.state(slot).is_down = true,
             Step::Slow(slot) => self.places.state(slot).is_slow = true,
@@ -172,7 +169,6 @@ impl<'a> World<'a> {
 
     /// A cancellation may come too late on a slow machine. The model believes its answer.
     fn write_reminders(&mut self, topic: usize, cancelled: usize) {
-        self.outbox.migrate();
         for bit in 0..6 {
             let number = self.oracle.events.len();
             self.take(Step::Write(topic, bit % KEYS, Kind::Soon));

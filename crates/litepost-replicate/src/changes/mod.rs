@@ -8,8 +8,6 @@ pub mod snapshot;
 mod state;
 mod triggers;
 
-use litepost::StoreError;
-use litepost::schema::SchemaState;
 use rusqlite::Connection;
 
 use crate::audit::{self, SchemaAudit};
@@ -257,12 +255,6 @@ fn preview_plan(
     let snapshot = connection.transaction()?;
     if !declaration.tables.is_empty() {
         litepost::schema::require_known(&snapshot)?;
-        // Under `trusted_schema = OFF`, the trigger that validates events in schema version 1 would fail the
-        // application's writes.
-        if litepost::schema::version(&snapshot)? == SchemaState::Older(1) {
-            let message = "change events need schema version 2".to_owned();
-            return Err(StoreError::Refused { message, way_out: "run `litepost migrate`" }.into());
-        }
     }
 
     CapturePlan::new(&snapshot, declaration, goal)

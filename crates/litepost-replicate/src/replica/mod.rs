@@ -127,7 +127,7 @@ pub struct TableSelection {
 /// What starting a replica would do.
 #[derive(Clone, Debug, Serialize)]
 pub struct ReplicationPlan {
-    /// Whether litepost's tables would be created or upgraded in the source.
+    /// Whether litepost's tables would be created in the source.
     pub migrates_outbox: bool,
     /// The replicated tables.
     pub tables: Vec<PlannedTable>,
@@ -208,11 +208,13 @@ impl Replication {
         let source = connection::open(&self.database, AccessMode::ReadOnly)?;
         let snapshot = source.unchecked_transaction()?;
         let full_catalog = self.read_catalog(&snapshot)?;
-        let outbox_schema = schema::version(&snapshot)?;
+        let lacks_outbox = schema::version(&snapshot)? == SchemaState::Absent;
+        if !lacks_outbox {
+            schema::require_known(&snapshot)?;
+        }
         // Called only to validate the options.
         self.select_tables(&snapshot)?;
-        let captured_schema =
-            if outbox_schema == SchemaState::Absent { None } else { settings::get(&snapshot, meta::REPLICA_CAPTURE)? };
+        let captured_schema = if lacks_outbox { None } else { settings::get(&snapshot, meta::REPLICA_CAPTURE)? };
         let shape = SourceShape::read(&snapshot, &captured_schema.unwrap_or_default(), self)?;
         drop(snapshot);
 
@@ -237,10 +239,9 @@ impl Replication {
             });
         }
 
-        let migrates_outbox = needs_migration(&outbox_schema);
         // Name the columns, in all tables, whose times have no offset and so depend on a time zone.
         let local_time_notes = self.local_time_notes(&source, &target_plan, |_| true)?;
-        let old_sqlite_warning = (outbox_schema == SchemaState::Absent).then(|| OLD_SQLITE.to_owned());
+        let old_sqlite_warning = lacks_outbox.then(|| OLD_SQLITE.to_owned());
         let excluded_value_notes = target.leftovers()?;
         let cut_over_times_note = Self::cut_over_times_note(&source, target.as_mut(), &target_plan)?;
         let notes = old_sqlite_warning
@@ -252,7 +253,7 @@ impl Replication {
             .chain(target.other_schema_note()?)
             .collect();
         Ok(ReplicationPlan {
-            migrates_outbox,
+            migrates_outbox: lacks_outbox,
             tables,
             skipped: shape.skipped,
             statements: target_plan.statements,
@@ -260,14 +261,13 @@ impl Replication {
         })
     }
 
-    /// Migrates the source's outbox, records the replica there and installs its triggers. Writes nothing if that is done.
+    /// Creates the source's outbox, records the replica there and installs its triggers. Writes nothing if that is done.
     pub fn prepare(&self) -> Result<TableSelection, Error> {
         let mut source = connection::open(&self.database, AccessMode::ReadWrite)?;
         let selection = self.select_tables(&source)?;
 
-        // A migration from no version creates the outbox.
-        let has_created_outbox =
-            needs_migration(&schema::version(&source)?) && schema::migrate(&mut source)?.from.is_none();
+        // An older outbox is not upgraded, because that could lock out the application's library.
+        let has_created_outbox = schema::install(&mut source)?.from.is_none();
         schema::require_known(&source)?;
         // Earlier releases stored definitions that schema tools cannot parse.
         schema::reformat(&source)?;
@@ -572,9 +572,4 @@ pub fn remove(database: &Path, destination: &str) -> Result<bool, Error> {
     }
     tx.commit()?;
     Ok(existed)
-}
-
-/// A replica works with format 2. An upgrade would lock out the application's older library.
-fn needs_migration(outbox: &SchemaState) -> bool {
-    !matches!(outbox, SchemaState::Current(_) | SchemaState::Older(2..))
 }

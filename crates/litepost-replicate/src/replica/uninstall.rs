@@ -48,7 +48,7 @@ pub fn uninstall(database: &Path, any_creator: bool) -> Result<UninstallOutcome,
     let removed_replicas = [];
     let outcome = decide_outcome(&tx, &removed_replicas, any_creator)?;
     // There is nothing to drop or to rewrite.
-    if !matches!(schema::version(&tx)?, SchemaState::Current(_) | SchemaState::Older(_)) {
+    if !matches!(schema::version(&tx)?, SchemaState::Current(_)) {
         return Ok(outcome);
     }
 
@@ -56,8 +56,6 @@ pub fn uninstall(database: &Path, any_creator: bool) -> Result<UninstallOutcome,
         // With no replica left, this removes the triggers.
         let tables_to_recopy = std::collections::BTreeSet::new();
         capture::install_triggers(&tx, &tables_to_recopy)?;
-        // Only version 1 of litepost's schema has this view.
-        tx.execute_batch("DROP VIEW IF EXISTS main.litepost_take_version")?;
         litepost_table_names()
             .iter()
             .try_for_each(|table| tx.execute_batch(&format!("DROP TABLE IF EXISTS main.{table}")))?;
@@ -86,7 +84,10 @@ fn decide_outcome(
 ) -> Result<UninstallOutcome, Error> {
     Ok(match schema::version(source)? {
         SchemaState::Absent => UninstallOutcome::Absent,
-        SchemaState::Current(_) | SchemaState::Older(_) => match find_other_use(source, removed_replicas)? {
+        SchemaState::Older(found) => {
+            return Err(litepost::StoreError::SchemaOlder { found, known: schema::VERSION }.into());
+        }
+        SchemaState::Current(_) => match find_other_use(source, removed_replicas)? {
             Some(reason) => UninstallOutcome::InUse(reason),
             None if any_creator || settings::get_text(source, meta::REPLICA_CREATED_OUTBOX)?.is_some() => {
                 UninstallOutcome::Dropped
@@ -132,10 +133,9 @@ fn find_other_use(tx: &Connection, removed_replicas: &[&str]) -> Result<Option<S
     }
 
     // Look for a view, trigger or other object whose definition mentions one of the tables.
-    // litepost's own objects do not count; of the views, that is only `litepost_take_version`.
+    // litepost's own objects do not count, and none of them is a view.
     let sql = "SELECT type || ' ' || name, lower(sql) FROM main.sqlite_schema \
-               WHERE sql LIKE '%litepost%' AND (name NOT GLOB 'litepost_*' OR tbl_name NOT GLOB 'litepost_*' OR type = 'view') \
-               AND name <> 'litepost_take_version'";
+               WHERE sql LIKE '%litepost%' AND (name NOT GLOB 'litepost_*' OR tbl_name NOT GLOB 'litepost_*' OR type = 'view')";
     let objects = crate::catalog::query_rows(tx, sql, (), |row| {
         Ok((crate::catalog::column_text(row, 0)?, crate::catalog::column_text(row, 1)?))
     })?;

@@ -50,11 +50,6 @@ pub trait StateRead {
         routing::aside_upto(self.stored())
     }
 
-    /// Whether the outbox's format can set events aside.
-    fn can_set_aside(&self) -> Result<bool, StoreError> {
-        self.stored().can_set_aside()
-    }
-
     /// `max_pending_bytes` minus the pending bytes, if that limit is set. Events are refused unless this is positive.
     fn free_bytes(&self) -> Result<Option<i64>, StoreError>;
 

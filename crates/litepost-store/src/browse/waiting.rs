@@ -227,8 +227,7 @@ fn read_waiting_event(snapshot: &dyn Snapshot, group: BlockedKey) -> Result<Wait
     })
 }
 
-/// Lists at most `limit` unrouted events that follow `start_after` in log order, of one topic or of all. A format 1
-/// outbox does not record them, so its list is empty.
+/// Lists at most `limit` unrouted events that follow `start_after` in log order, of one topic or of all.
 pub fn unrouted(
     snapshot: &dyn Snapshot,
     topic: Option<&str>,

@@ -26,12 +26,7 @@ impl Operator {
 
         // A dry run also cancels, and then rolls back.
         let tx = self.begin_write(ACTION, CommitOrder::DurableFirst)?;
-        let Some(was_cancelled) = tx.cancel(cancellation)? else {
-            return Err(refused(
-                "the storage format of this outbox cannot cancel events",
-                "upgrade every relay, then run `litepost migrate`",
-            ));
-        };
+        let was_cancelled = tx.cancel(cancellation)?;
 
         if was_cancelled && !self.dry_run {
             let [id, topic, dedup_key] = cancellation.columns();

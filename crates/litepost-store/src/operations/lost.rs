@@ -355,16 +355,6 @@ fn plan_recovery(
     }
 
     let seqs_to_resend = intersection(&out_of_order.lost, &seqs_between(skipped_up_to, Seq(i64::MAX)));
-    // A lost event that no lane reads again must be queued, which SQLite's format 1 does not support.
-    let rewind_covers_resends = lane_losses.len() == assignment.lanes as usize
-        && !seqs_to_resend.overlaps(Seq::ZERO, highest_watermark.unwrap_or_default());
-    if !seqs_to_resend.is_empty() && !rewind_covers_resends && !snapshot.stored().can_set_aside()? {
-        return Err(refused(
-            format!("{destination} is missing retried events, and a format 1 file cannot deliver them in order"),
-            "run `litepost migrate` first",
-        ));
-    }
-
     let report = build_report(&lane_losses, seqs_to_resend, skipped_up_to);
     Ok(LossRecoveryPlan { report, lane_losses, out_of_order, skipped_up_to })
 }

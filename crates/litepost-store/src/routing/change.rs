@@ -305,31 +305,6 @@ fn write_steps<'a>(changes: &'a [PlannedLaneChange<'_>]) -> impl Iterator<Item =
     stop_other_lanes.into_iter().chain(queue_events).chain([switch_filters]).chain(delete_emptied_keys)
 }
 
-/// Fails if a relay would refuse to give the destination its configured filter. Only a format 1 file, which cannot set
-/// events aside, is checked. Nothing is written.
-pub fn check_routing(
-    store: &dyn StoredState,
-    destination: &str,
-    configs: &[ConfiguredDestination],
-) -> Result<(), StoreError> {
-    if store.can_set_aside()? {
-        return Ok(());
-    }
-
-    let history = RoutingHistory::load(store)?;
-    let initial_routes = first::initial_routes(store, &history, configs)?;
-    let history = history.with_routes(initial_routes);
-
-    let lanes = configured_lanes(&history, configs).filter(|member| member.lane.destination == destination);
-    for ChangingLane { lane, route, config, .. } in lanes.filter(ChangingLane::changes_filter) {
-        let lane_view = LaneView::load(store, lane)?;
-        let no_predecessors = &[];
-        // Only a refusal matters, so the plan is discarded.
-        gains::plan_change(store, (&history, configs), (&lane_view, route), (config, no_predecessors), clock::wall())?;
-    }
-    Ok(())
-}
-
 /// Whether [`set_routing`] would answer [`FilterChangeOutcome::NeedsLedger`]. Stores the first filter of the lanes that have none.
 pub fn needs_ledger(
     store: &dyn StoredState,
@@ -373,7 +348,6 @@ pub fn filter_change(
     configured_filter: Option<&DestinationFilter>,
 ) -> Result<Option<FilterChange>, StoreError> {
     let history = RoutingHistory::load(store)?;
-    let is_format_1 = !store.can_set_aside()?;
 
     let change_of_lane = |lane: &LanePosition| {
         let Some(route) = history.open_route_of(lane) else {
@@ -384,8 +358,7 @@ pub fn filter_change(
             return awaits_first_filter.then_some(FilterChange::MayGain);
         };
 
-        // Version 0.1.1 leaves every lane of a format 1 file marked as new.
-        if route.stopped_under_token.is_some() || (route.is_new && !is_format_1) {
+        if route.stopped_under_token.is_some() || route.is_new {
             return Some(FilterChange::MayGain);
         }
 

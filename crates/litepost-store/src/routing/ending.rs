@@ -227,12 +227,11 @@ pub fn after_rewind(
         unrouted::recheck_after(store, lane.acked)?;
     }
 
-    // Only settled marks and a lane that reaches into the pruned range (`aside_upto`) need a correction, and format 1
-    // needs none. Check that first, because loading a lane reads every dead letter after its cursor.
+    // Only settled marks and a lane that reaches into the pruned range (`aside_upto`) need a correction.
+    // Check that first, because loading a lane reads every dead letter after its cursor.
     let mut seqs_marked_settled = store.settled_in_lines(destination)?;
-    let is_format_1 = !store.can_set_aside()?;
-    let has_nothing_to_correct = is_format_1
-        || (seqs_marked_settled.is_empty() && !store.reaches_back_to(destination, lane_index, aside_upto(store)?)?);
+    let has_nothing_to_correct =
+        seqs_marked_settled.is_empty() && !store.reaches_back_to(destination, lane_index, aside_upto(store)?)?;
     if has_nothing_to_correct {
         return Ok(());
     }

@@ -77,16 +77,13 @@ impl<'a> GainedEventSources<'a> {
             }
         }
 
-        let can_record_unrouted = store.can_set_aside()?;
-        if can_record_unrouted {
-            let after_seq = Seq::ZERO;
-            let limit = i64::MAX;
-            store.each_unrouted(after_seq, limit, &mut |seq, topic, _| {
-                if new_filter.topics.matches(topic) {
-                    sources.unrouted_seqs.insert(seq);
-                }
-            })?;
-        }
+        let after_seq = Seq::ZERO;
+        let limit = i64::MAX;
+        store.each_unrouted(after_seq, limit, &mut |seq, topic, _| {
+            if new_filter.topics.matches(topic) {
+                sources.unrouted_seqs.insert(seq);
+            }
+        })?;
 
         let keeps_unrouted = unrouted::retention(store)? != Some(0);
         if keeps_unrouted {
@@ -284,7 +281,7 @@ fn require_no_later_replay(
 /// Plans the change of a lane from `old_route` to its configured filter. A gained event that the cursor has already
 /// passed is queued for delivery by blocking its key at that position, so the result is a plan of blocked keys.
 ///
-/// Fails if the change is not safe yet, or if events would have to be queued in a format 1 file.
+/// Fails if the change is not safe yet.
 pub(super) fn plan_change(
     store: &dyn StoredState,
     (history, configs): (&RoutingHistory, &[ConfiguredDestination]),
@@ -295,14 +292,13 @@ pub(super) fn plan_change(
     let new_filter = &config.routing;
     let destination = &new_filter.destination;
     let start_after = lane_view.lane.start_after;
-    let can_queue = store.can_set_aside()?;
 
     // A lane that loses topics must be able to hand them over.
     if !topics::difference(&old_route.filter, new_filter).is_empty() {
         require_movable(store, (lane_view, old_route), (history, configs))?;
     }
 
-    let is_new_lane = old_route.is_new && can_queue;
+    let is_new_lane = old_route.is_new;
     let gained_patterns = if is_new_lane {
         topics::patterns(&new_filter.topics)
     } else {
@@ -359,14 +355,5 @@ pub(super) fn plan_change(
     let skipped_events = sources.skipped_events(store, new_filter)?;
     plan.skipped_seqs = skipped_events.into_iter().filter(is_gained).map(|event| event.seq).collect();
 
-    if can_queue || (plan.queued_seqs.is_empty() && plan.seqs_to_mark_settled.is_empty()) {
-        return Ok(plan);
-    }
-    Err(StoreError::Refused {
-        message: format!(
-            "{} now matches older events that are unrouted or pending, and a format 1 file cannot deliver them in order",
-            new_filter.destination
-        ),
-        way_out: "run `litepost migrate`, or set retain_unrouted = \"0s\" to drop the unrouted ones",
-    })
+    Ok(plan)
 }

@@ -20,7 +20,6 @@ use crate::StoreError;
 use crate::lanes::{AsideCleanupReport, DestinationFilter};
 use crate::meta;
 use crate::operations::AuditAttribution;
-use crate::snapshot::TopicCount;
 
 const DOING: &str = "checking for unrouted events";
 
@@ -30,8 +29,6 @@ const MAX_READS_PER_STEP: usize = 10_000;
 const MAX_WRITES_PER_STEP: usize = 500;
 /// Positions whose dead letters are read at once.
 const DEAD_LETTER_READ_AHEAD: i64 = 500;
-/// Events that a summary of a format 1 file reads.
-const MAX_READS_PER_SUMMARY: usize = 100_000;
 
 /// How far events have been checked, and against which version of the routing history.
 #[derive(Clone, Copy, Debug)]
@@ -207,9 +204,7 @@ fn check_next_events(
     let classifier = UnroutedClassifier::new(store)?;
     let mut checkpoint = UnroutedCheckpoint { upto: start_seq, version: routes::routes_version(store)?, more: false };
 
-    // Format 1 is exempt: version 0.1.1 leaves all its lanes marked as new, which looks like an unfinished change.
-    let is_format_1 = !store.can_set_aside()?;
-    let is_filter_changing = !is_format_1 && classifier.history.routes_in_force().any(LaneRoute::is_changing);
+    let is_filter_changing = classifier.history.routes_in_force().any(LaneRoute::is_changing);
 
     let findings =
         if start_seq < target_seq { classify_next_events(store, classifier, &mut checkpoint)? } else { None };
@@ -238,10 +233,9 @@ fn classify_next_events(
     checkpoint: &mut UnroutedCheckpoint,
 ) -> Result<Option<UnroutedChanges>, StoreError> {
     let after_seq = checkpoint.upto;
-    let can_record_unrouted = store.can_set_aside()?;
     let drops_unrouted = retention(store)? == Some(0);
     let last_seq = classifier.max_cursor().max(after_seq);
-    let records = if can_record_unrouted { load_unrouted_records(store, after_seq)? } else { BTreeMap::new() };
+    let records = load_unrouted_records(store, after_seq)?;
     checkpoint.upto = last_seq;
 
     // If no earlier record needs an update, it may be unnecessary to read each event.
@@ -279,12 +273,6 @@ fn classify_next_events(
         }
 
         let is_routed = classifier.is_routed(envelope)?;
-        if !is_routed && !can_record_unrouted {
-            // Pruning never passes the checkpoint, so this keeps the event.
-            checkpoint.upto = seq.prev();
-            return Ok(ControlFlow::Break(()));
-        }
-
         // An event without a record counts as routed.
         if is_routed != is_recorded_as_routed.unwrap_or(true) {
             findings.push((seq, envelope.topic().into_owned(), is_routed));
@@ -340,11 +328,6 @@ pub fn tend(
     let checkpoint = check_in_steps(store, Seq(i64::MAX), max_steps, now)?;
     let mut report = AsideCleanupReport { more: checkpoint.more, ..AsideCleanupReport::default() };
 
-    let can_record_unrouted = store.can_set_aside()?;
-    if !can_record_unrouted {
-        return Ok((report, checkpoint));
-    }
-
     // Retention is suspended while all destinations are replicas.
     let is_retention_suspended = super::replicas::update_retention(store, now)?;
     // The check returns zero to forbid any deletion, for example during a filter change.
@@ -398,27 +381,4 @@ fn expire_records(
 
     tx.commit()?;
     Ok((expired_records.len(), dropped_by_topic.values().sum()))
-}
-
-/// Counts the unrouted events by topic in a file that cannot record them, from where the check for them has stopped.
-/// Reads a limited number of events, so the counts are lower bounds.
-pub fn count_in_log(store: &dyn StoredState) -> Result<Vec<TopicCount>, StoreError> {
-    let mut classifier = UnroutedClassifier::new(store)?;
-    let after_seq = checked_through(store)?.max(classifier.earliest_delivery_start);
-    let drops_unrouted = retention(store)? == Some(0);
-    if drops_unrouted || classifier.is_everything_routed(after_seq) {
-        return Ok(Vec::new());
-    }
-
-    let mut unrouted_by_topic = BTreeMap::<String, i64>::new();
-    let mut read_count = 0;
-    scan_events(store, after_seq, classifier.max_cursor(), |envelope| {
-        if !classifier.is_routed(envelope)? {
-            *unrouted_by_topic.entry(envelope.topic().into_owned()).or_default() += 1;
-        }
-        read_count += 1;
-        Ok(if read_count < MAX_READS_PER_SUMMARY { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
-    })?;
-
-    Ok(unrouted_by_topic.into_iter().map(|(topic, events)| TopicCount { topic, events, since: None }).collect())
 }

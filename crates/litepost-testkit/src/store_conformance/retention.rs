@@ -66,10 +66,7 @@ pub(super) fn blocked_events_are_retained_from_their_own_settlement(create: Crea
         outbox.settle(0, &Settlement { released: vec![key("k3")], ..passing(30) });
         for day in settled_on + 7..settled_on + 14 {
             let stored = stored_on(&outbox, day);
-            assert!(stored.contains(&24) && !stored.contains(&14), "day {day}: {stored:?}");
-            if outbox.store().stored_state().unwrap().can_set_aside().unwrap() {
-                assert_eq!(stored, [24, 30], "day {day}");
-            }
+            assert_eq!(stored, [24, 30], "day {day}");
         }
         assert_eq!(stored_on(&outbox, settled_on + 14), [30]);
     }

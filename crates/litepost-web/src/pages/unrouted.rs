@@ -82,11 +82,7 @@ pub(super) async fn unrouted(
             p { "Only the " (TOPICS_MAX) " largest of " (summary.unrouted.len()) " topics are shown. "
                 a href="/api/status" { "The API lists them all." } }
         }
-        @if summary.needs_migration && !summary.unrouted.is_empty() {
-            p class="notice warn" { span { "These events stop pruning and cannot be listed until you run " code { "litepost migrate" } "." } }
-        } @else {
-            h2 { (format_count(list_page.total, "unrouted event")) }
-        }
+        h2 { (format_count(list_page.total, "unrouted event")) }
         @if !list_page.rows.is_empty() {
             (EVENTS_TABLE.render(&html! { @for row in &list_page.rows { tr { (render_event_cells(row)) } } }))
         }

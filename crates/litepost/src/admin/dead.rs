@@ -6,7 +6,7 @@ use litepost_store::operations::NewBody;
 use rusqlite::{Params, params};
 
 use super::SqliteTx;
-use crate::aside;
+use crate::aside::{self, ALL_EVENTS};
 use crate::cached::CachedStatements as _;
 use crate::error::StoreError;
 use crate::lanes::tally;
@@ -72,9 +72,8 @@ impl DeadAdmin for SqliteTx<'_> {
     fn append_copy(&self, destination: &str, seq: Seq) -> Result<Option<Seq>, StoreError> {
         let sql = format!(
             "INSERT INTO main.litepost_outbox (id, topic, key, type, payload, headers, version, source, created_at, expires_at, \
-             only_for) SELECT id, topic, key, type, payload, headers, version, source, created_at, expires_at, ?2 FROM {} \
-             WHERE seq = ?1",
-            aside::all_events(self.connection)?
+             only_for) SELECT id, topic, key, type, payload, headers, version, source, created_at, expires_at, ?2 FROM {ALL_EVENTS} \
+             WHERE seq = ?1"
         );
         self.append_to_log(&sql, params![seq.0, destination], &format!("the copy of event {seq}"))
     }

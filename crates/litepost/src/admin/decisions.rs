@@ -8,7 +8,7 @@ use litepost_store::operations::{AuditAttribution, PauseRecord};
 use rusqlite::params;
 
 use super::SqliteTx;
-use crate::aside::{SqliteState, all_events};
+use crate::aside::{ALL_EVENTS, SqliteState};
 use crate::error::StoreError;
 
 const SKIPPING_EVENTS: &str = "skipping events";
@@ -37,8 +37,7 @@ impl DecisionAdmin for SqliteTx<'_> {
     /// from a request to skip the event.
     fn mark_replaced(&self, destination: &str, seq: Seq) -> Result<(), StoreError> {
         let sql = format!(
-            "INSERT OR IGNORE INTO main.litepost_skip (destination, seq) SELECT ?1, -?2 WHERE EXISTS (SELECT 1 FROM {} WHERE seq = ?2)",
-            all_events(self.connection)?
+            "INSERT OR IGNORE INTO main.litepost_skip (destination, seq) SELECT ?1, -?2 WHERE EXISTS (SELECT 1 FROM {ALL_EVENTS} WHERE seq = ?2)"
         );
         self.run(SKIPPING_EVENTS, &sql, params![destination, seq.0])
     }
@@ -49,15 +48,11 @@ impl DecisionAdmin for SqliteTx<'_> {
         self.execute("deleting skip marks", sql, params![destination, limit])
     }
 
-    /// Cancels scheduled events. False if there was none to cancel; `None` if the file's format cannot cancel events.
-    fn cancel(&self, cancellation: &Cancellation) -> Result<Option<bool>, StoreError> {
+    /// Cancels scheduled events. False if there was none to cancel.
+    fn cancel(&self, cancellation: &Cancellation) -> Result<bool, StoreError> {
         crate::export::require_open(self.connection)?;
-        if !crate::cancelled::is_available(self.connection)? {
-            return Ok(None);
-        }
-
         let inserted_rows = self.execute("cancelling events", crate::contract::CANCEL, cancellation.columns())?;
-        Ok(Some(inserted_rows > 0))
+        Ok(inserted_rows > 0)
     }
 
     /// Records that an operator accepts the loss of the events `first..=last`, or extends such a record.

@@ -50,11 +50,9 @@ impl IdentityAdmin for SqliteTx<'_> {
     }
 
     fn delete_destination(&self, destination: &str) -> Result<(), StoreError> {
-        // `wanted` holds handover requests, and `tally` the per-topic counters. Format 1 has no `litepost_settled`.
-        let common_tables = ["cursor", "blocked", "tally", "receipt", "pause", "wanted"];
-        let settled_table = aside::is_available(self.connection)?.then_some("settled");
-
-        common_tables.into_iter().chain(settled_table).try_for_each(|table| {
+        // `wanted` holds handover requests, and `tally` the per-topic counters.
+        let tables = ["cursor", "blocked", "tally", "receipt", "pause", "wanted", "settled"];
+        tables.into_iter().try_for_each(|table| {
             self.run(
                 "forgetting a destination",
                 &format!("DELETE FROM main.litepost_{table} WHERE destination = ?1"),

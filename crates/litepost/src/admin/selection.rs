@@ -6,13 +6,13 @@ use std::collections::VecDeque;
 
 use litepost_core::Seq;
 use litepost_store::admin::SelectedDeadLetters;
+use litepost_store::dead::DeadFilter;
+use litepost_store::snapshot::DeadRead as _;
 use rusqlite::Connection;
 
 use crate::cached::CachedStatements as _;
 use crate::error::{ErrorContext as _, StoreError};
 use crate::snapshot::SqliteSnapshot;
-use litepost_store::dead::DeadFilter;
-use litepost_store::snapshot::DeadRead as _;
 
 const DOING: &str = "listing the selected dead letters in a temporary file";
 

@@ -10,7 +10,7 @@ use litepost_store::meta;
 use rusqlite::{Connection, params};
 
 use super::released::ReleasedGroups;
-use super::{SqliteState, event_columns, is_available, lossy_text, pruned_upto};
+use super::{SqliteState, event_columns, lossy_text, pruned_upto};
 use crate::cached::CachedStatements as _;
 use crate::error::{ErrorContext as _, StoreError};
 
@@ -19,13 +19,6 @@ const DOING: &str = "setting events aside";
 /// The last position of `first..=last` that blocked ordering groups allow pruning to reach.
 pub(crate) fn prunable_upto(connection: &Connection, first: i64, last: i64) -> Result<i64, StoreError> {
     let Some(first_blocked) = first_blocked_seq(connection)? else { return Ok(last) };
-    let can_set_aside = is_available(connection)?;
-    if !can_set_aside {
-        // Blocked events must then stay in the log. So must the event of a dead letter whose group is held for an
-        // operator, because it can be replayed in order only from there.
-        let before_held_letter = first_held_letter_seq(connection, first, last)?.map_or(last, |seq| seq - 1);
-        return Ok(last.min(first_blocked - 1).min(before_held_letter));
-    }
 
     // Pruning past a gap would make lost events of a blocked group look like pruned ones. So each position must be in
     // the log, or in a gap that an operator has accepted (`litepost_hole`).
@@ -42,24 +35,8 @@ fn first_blocked_seq(connection: &Connection) -> Result<Option<i64>, StoreError>
     connection.value(DOING, "SELECT min(first_seq) FROM main.litepost_blocked", [])
 }
 
-/// The first open dead letter in the range whose ordering group is held. Format 1 can replay it in order only from
-/// the log.
-fn first_held_letter_seq(connection: &Connection, first: i64, last: i64) -> Result<Option<i64>, StoreError> {
-    let sql = "SELECT min(d.seq) FROM main.litepost_cursor c CROSS JOIN main.litepost_dead d \
-           ON d.destination = c.destination AND d.seq BETWEEN ?1 AND ?2 \
-         WHERE d.replayed_at IS NULL AND d.discarded_at IS NULL AND EXISTS (SELECT 1 FROM main.litepost_blocked b \
-           WHERE b.destination = c.destination AND b.lane = c.lane AND b.line_kind IN ('key', 'topic') \
-           AND b.line IN (d.key, d.topic) AND b.state = 'held')";
-    connection.value(DOING, sql, [first, last])
-}
-
 /// Copies the needed events of `first..=last` aside. The caller deletes the range from the log.
 pub(crate) fn set_aside(tx: &Connection, first: i64, last: i64) -> Result<(), StoreError> {
-    let can_set_aside = is_available(tx)?;
-    if !can_set_aside {
-        return Ok(());
-    }
-
     // An event is needed if it is blocked or unrouted, or if its group was released within the retention time.
     let has_blocked = first_blocked_seq(tx)?.is_some_and(|first_blocked| first_blocked <= last);
     let sql = "SELECT 1 FROM main.litepost_unrouted WHERE seq BETWEEN ?1 AND ?2";
@@ -115,25 +92,18 @@ pub(crate) fn delete_unneeded(tx: &Connection, first: i64, last: i64) -> Result<
 
 /// Deletes what destinations have recorded about events of `first..=last` that are no longer stored.
 pub(crate) fn delete_marks(tx: &Connection, first: i64, last: i64) -> Result<(), StoreError> {
-    let delete_range = |table: &str, first: i64, last: i64, extra_condition: &str| {
+    let delete_range = |table: &str, first: i64, last: i64| {
         let sql = format!(
             "DELETE FROM main.{table} AS m WHERE destination IN (SELECT destination FROM main.litepost_cursor) \
-             AND seq BETWEEN ?1 AND ?2 {extra_condition}"
+             AND seq BETWEEN ?1 AND ?2 AND NOT EXISTS (SELECT 1 FROM main.litepost_aside a WHERE a.seq = abs(m.seq))"
         );
         tx.run(DOING, &sql, [first, last]).map(drop)
     };
 
     // In `litepost_skip`, a negative position marks an event that a replay or a copy has replaced.
-    let can_set_aside = is_available(tx)?;
-    if !can_set_aside {
-        // Without set-aside events nothing up to `last` is still stored, so one range covers both signs.
-        return delete_range("litepost_skip", -last, last, "");
-    }
-
-    let unless_set_aside = "AND NOT EXISTS (SELECT 1 FROM main.litepost_aside a WHERE a.seq = abs(m.seq))";
-    delete_range("litepost_skip", first, last, unless_set_aside)?;
-    delete_range("litepost_skip", -last, -first, unless_set_aside)?;
-    delete_range("litepost_settled", first, last, unless_set_aside)?;
+    delete_range("litepost_skip", first, last)?;
+    delete_range("litepost_skip", -last, -first)?;
+    delete_range("litepost_settled", first, last)?;
     crate::cancelled::delete_records(tx, first, last)
 }
 

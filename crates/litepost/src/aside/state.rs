@@ -13,7 +13,7 @@ use litepost_store::snapshot::DeadRead;
 use rusqlite::{Connection, Params, Row, TransactionBehavior, params};
 use serde_json::Value as Json;
 
-use super::{DOING, all_events, is_available, lossy_text};
+use super::{ALL_EVENTS, DOING, lossy_text};
 use crate::cached::CachedStatements as _;
 use crate::error::{ErrorContext as _, StoreError};
 use crate::lanes::{self, CursorRow};
@@ -85,10 +85,6 @@ impl<C: Borrow<Connection>> StoredState for SqliteState<C> {
         Ok(Box::new(SqliteStateTransaction(transaction, doing)))
     }
 
-    fn can_set_aside(&self) -> Result<bool, StoreError> {
-        is_available(self.connection())
-    }
-
     fn reached_limit(&self) -> Result<Option<ReachedLimit>, StoreError> {
         let reached_limit = crate::limits::reached_limit(self.connection())?;
 
@@ -122,13 +118,9 @@ impl<C: Borrow<Connection>> StoredState for SqliteState<C> {
         self.execute(sql, [from, to]).map(drop)
     }
 
-    /// The last position that every cursor has passed. Where events cannot be set aside, it is before all blocked ones.
+    /// The last position that every cursor has passed.
     fn passed_by_all(&self) -> Result<Seq, StoreError> {
-        let sql = "SELECT min(bound) FROM (SELECT coalesce(min(acked), 0) AS bound FROM main.litepost_cursor \
-            UNION ALL SELECT (SELECT min(first_seq) - 1 FROM main.litepost_blocked) WHERE NOT ?1)";
-        let can_set_aside = self.can_set_aside()?;
-        let mut positions = self.rows(sql, [can_set_aside], |row| row.get(0).map(Seq))?;
-        Ok(positions.pop().unwrap_or_default())
+        self.connection().value(DOING, "SELECT coalesce(min(acked), 0) FROM main.litepost_cursor", []).map(Seq)
     }
 
     fn settings_under(&self, prefix: &str) -> Result<Vec<(String, String)>, StoreError> {
@@ -217,12 +209,11 @@ impl<C: Borrow<Connection>> StoredState for SqliteState<C> {
     fn each_stored(&self, after: Seq, last: Seq, visit: EnvelopeVisitor<'_>) -> Result<(), StoreError> {
         // Each macro expands to the SQL that reads the column of its name as a relay does.
         let sql = format!(
-            "SELECT seq, topic, {}, type, nullif(headers, ''), {}, {}, created_at, expires_at FROM {} \
+            "SELECT seq, topic, {}, type, nullif(headers, ''), {}, {}, created_at, expires_at FROM {ALL_EVENTS} \
              WHERE seq > ?1 AND seq <= ?2 ORDER BY seq",
             crate::stored::key!(),
             crate::log::only_for!(),
-            crate::stored::deliver_after!(),
-            all_events(self.connection())?
+            crate::stored::deliver_after!()
         );
 
         let mut statement = self.connection().prepare_cached(&sql).doing(DOING)?;
@@ -286,9 +277,6 @@ impl<C: Borrow<Connection>> StoredState for SqliteState<C> {
 
     /// The destination's events that are settled although a blocked group may start before them, in order.
     fn settled_in_lines(&self, destination: &str) -> Result<Vec<Seq>, StoreError> {
-        if !self.can_set_aside()? {
-            return Ok(Vec::new());
-        }
         let sql = "SELECT seq FROM main.litepost_settled WHERE destination = ?1 ORDER BY seq";
         self.rows(sql, [destination], |row| row.get(0).map(Seq))
     }

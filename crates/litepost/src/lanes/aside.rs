@@ -5,12 +5,12 @@
 
 use litepost_core::{AppliedEvents, Millis};
 use litepost_store::LaneWrite;
+use litepost_store::lanes::DestinationFilter;
 use litepost_store::routing::{self, ConfiguredDestination, FilterChangeOutcome, UnroutedCheckpoint};
 
 use super::{AsideCleanupReport, LaneStore, Lease, StartPosition};
 use crate::aside::{self, SqliteState, keep};
 use crate::error::{ErrorContext as _, StoreError};
-use litepost_store::lanes::DestinationFilter;
 
 /// Events that are set aside and inspected in one step.
 const MAX_EVENTS_PER_STEP: u32 = 500;
@@ -88,10 +88,6 @@ impl LaneStore {
     pub fn tend_aside(&mut self, max_steps: u32, now_wall: Millis) -> Result<AsideCleanupReport, StoreError> {
         // This does the first two. The checkpoint says up to where events may be deleted.
         let (mut report, checkpoint) = routing::tend(&self.connection, max_steps, now_wall)?;
-        if !aside::is_available(&self.connection)? {
-            return Ok(report);
-        }
-
         for _ in 0..max_steps {
             report.deleted += self.delete_unneeded(checkpoint)?;
             let has_reached_end = self.inspected_upto == 0;

@@ -1,6 +1,6 @@
 //! Reads the blocked ordering groups of a lane.
 //!
-//! From format 3 on, `litepost_blocked_by_due` keeps these reads independent of the number of distant scheduled events.
+//! `litepost_blocked_by_due` keeps these reads independent of the number of distant scheduled events.
 
 use std::collections::BTreeMap;
 

@@ -179,7 +179,7 @@ impl LaneStore {
         schema::set_max_pending(&mut self.connection, limit)
     }
 
-    /// Makes `max_pending` count blocked events too, as it must in a table's own file. Needs format 2 to take effect.
+    /// Makes `max_pending` count blocked events too, as it must in a table's own file.
     #[doc(hidden)]
     pub fn count_blocked_as_pending(&mut self) -> Result<(), StoreError> {
         schema::count_blocked_as_pending(&mut self.connection)

@@ -10,7 +10,7 @@ use rusqlite::{Connection, Transaction, params};
 
 use super::lease::WrittenHeartbeats;
 use super::{LaneStore, Lease, SettlementOutcome, tally};
-use crate::aside::{all_events, released};
+use crate::aside::{ALL_EVENTS, released};
 use crate::cached::CachedStatements as _;
 use crate::error::{ErrorContext as _, StoreError};
 use crate::failpoint::{self, Failpoint};
@@ -139,13 +139,12 @@ fn move_cursor(
     let added = &settlement.added;
     let (from, to) = shown.of(lease);
     let (seen_at, seen) = settlement.witness.as_ref().map(|event| (event.seq.0, &*event.id)).unzip();
-    let events = all_events(tx)?;
     let sql = format!(
         "UPDATE main.litepost_cursor SET acked = ?5, acked_above = ?6, delivered = delivered + ?7, dead = dead + ?8, \
              expired = expired + ?9, skipped = skipped + ?10, unrouted = unrouted + ?11, updated_at = ?12, \
              reached = max(reached, ?13), beat = beat + 1 \
              WHERE destination = ?1 AND lane = ?2 AND token = ?3 AND owner = ?4 AND acked <= ?5 AND beat BETWEEN ?14 AND ?15 \
-             AND (?16 IS NULL OR EXISTS (SELECT 1 FROM {events} WHERE seq = ?16 AND id = ?17))",
+             AND (?16 IS NULL OR EXISTS (SELECT 1 FROM {ALL_EVENTS} WHERE seq = ?16 AND id = ?17))",
     );
     let values = params![
         &*lease.destination,
@@ -221,12 +220,11 @@ pub(crate) fn block(
 
 /// Copies the event as it stands in the log. The copy is made inside SQLite, so no byte of it can change on the way.
 fn insert_dead_letter(tx: &Transaction<'_>, lease: &Lease, letter: &DeadLetter, now: Millis) -> Result<(), StoreError> {
-    let events = all_events(tx)?;
     let sql = format!(
         "INSERT INTO main.litepost_dead (destination, lane, reason, attempts, error_code, error, dead_at, seq, id, topic, \
          key, type, payload, headers, version, dedup_key, source, created_at, deliver_after, expires_at) \
          SELECT ?1, ?2, ?3, ?4, ?5, ?6, ?7, seq, id, topic, {}, type, payload, nullif(headers, ''), version, \
-         nullif(dedup_key, ''), nullif(source, ''), created_at, {}, expires_at FROM {events} WHERE seq = ?8",
+         nullif(dedup_key, ''), nullif(source, ''), created_at, {}, expires_at FROM {ALL_EVENTS} WHERE seq = ?8",
         crate::stored::key!(),
         crate::stored::deliver_after!()
     );

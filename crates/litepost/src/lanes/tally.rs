@@ -6,6 +6,7 @@
 use rusqlite::types::{ToSqlOutput, ValueRef};
 use rusqlite::{Connection, params};
 
+use crate::aside::ALL_EVENTS;
 use crate::cached::CachedStatements as _;
 use crate::error::{ErrorContext as _, StoreError};
 
@@ -25,9 +26,8 @@ pub(crate) fn delivered(tx: &Connection, destination: &str, topic: &str, count: 
 pub(crate) fn buried(tx: &Connection, destination: &str, seq: i64) -> Result<(), StoreError> {
     let sql = format!(
         "INSERT INTO main.litepost_tally (destination, topic, buried) \
-         SELECT ?1, topic, 1 FROM {} WHERE seq = ?2 \
-         ON CONFLICT (destination, topic) DO UPDATE SET buried = buried + 1",
-        crate::aside::all_events(tx)?
+         SELECT ?1, topic, 1 FROM {ALL_EVENTS} WHERE seq = ?2 \
+         ON CONFLICT (destination, topic) DO UPDATE SET buried = buried + 1"
     );
     tx.run(DOING, &sql, params![destination, seq]).map(drop)
 }

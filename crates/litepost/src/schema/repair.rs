@@ -3,6 +3,7 @@
 //! Invariants: a repair is one transaction and is recorded in the audit trail; a sound file is only read.
 
 use litepost_store::meta;
+use litepost_store::operations::AuditAttribution;
 use rusqlite::{Connection, TransactionBehavior};
 use serde::Serialize;
 use serde_json::json;
@@ -13,7 +14,6 @@ use super::state::{self, APPLIED_BY, MAX_PENDING_TRIGGER, MigrationReport, Schem
 use super::{VERSION, definitions, record};
 use crate::admin::audit;
 use crate::error::{ErrorContext as _, StoreError};
-use litepost_store::operations::AuditAttribution;
 
 pub(super) const DOING: &str = "repairing the schema";
 
@@ -89,8 +89,8 @@ fn needs_repair(snapshot: &Connection) -> Result<bool, StoreError> {
 /// Restores the schema and the settings, makes the remaining rows consistent, and audits the repair.
 fn repair_in_transaction(connection: &mut Connection) -> Result<(MigrationReport, RepairReport), StoreError> {
     let tx = connection.transaction_with_behavior(TransactionBehavior::Immediate).doing(DOING)?;
-    match state::require_known(&tx) {
-        Ok(()) | Err(StoreError::SchemaDamaged { .. }) => {}
+    match state::require_complete(&tx) {
+        Ok(_) | Err(StoreError::SchemaDamaged { .. }) => {}
         Err(error) => return Err(error),
     }
 

@@ -22,7 +22,7 @@ pub enum SchemaState {
     Absent,
     /// The version that this program creates.
     Current(u32),
-    /// A version that can be used as it is, and that [`migrate`] brings up to date.
+    /// A version that takes events, but needs [`migrate`] for delivery.
     Older(u32),
     /// A version from a newer litepost.
     Newer(u32),
@@ -188,14 +188,22 @@ pub(super) fn recorded_version(connection: &Connection) -> Result<Option<u32>, S
 pub fn require_current(connection: &Connection) -> Result<(), StoreError> {
     match version(connection)? {
         SchemaState::Newer(found) => require_contract(connection, found),
-        state => known(state),
+        state => complete_version(state).map(drop),
     }
 }
 
-/// As [`require_current`], but refuses every newer schema. Relays and operator commands use all of the tables.
+/// As [`require_current`], but refuses every other version. Relays and operator commands use all of the tables.
 #[doc(hidden)]
 pub fn require_known(connection: &Connection) -> Result<(), StoreError> {
-    known(version(connection)?)
+    match require_complete(connection)? {
+        VERSION => Ok(()),
+        found => Err(StoreError::SchemaOlder { found, known: VERSION }),
+    }
+}
+
+/// Fails unless the schema is complete, and is the current one or an older one. Returns its version.
+pub(crate) fn require_complete(connection: &Connection) -> Result<u32, StoreError> {
+    complete_version(version(connection)?)
 }
 
 /// Fails unless the newer schema `found` admits this version's producers. Only their objects are checked.
@@ -223,9 +231,9 @@ fn require_contract(connection: &Connection, found: u32) -> Result<(), StoreErro
     Ok(())
 }
 
-fn known(state: SchemaState) -> Result<(), StoreError> {
+fn complete_version(state: SchemaState) -> Result<u32, StoreError> {
     match state {
-        SchemaState::Current(_) | SchemaState::Older(_) => Ok(()),
+        SchemaState::Current(number) | SchemaState::Older(number) => Ok(number),
         SchemaState::Absent => Err(StoreError::NotMigrated),
         SchemaState::Newer(found) => Err(StoreError::SchemaNewer { found, known: VERSION }),
         SchemaState::Foreign { object } => Err(StoreError::ForeignObject { object }),
@@ -268,11 +276,7 @@ fn run_migrations(connection: &mut Connection, upgrade: bool) -> Result<Migratio
     }
     let from = match state {
         SchemaState::Absent => None,
-        SchemaState::Older(number) => Some(number),
-        _ => {
-            require_known(&tx)?;
-            Some(VERSION)
-        }
+        state => Some(complete_version(state)?),
     };
     let pending = || MIGRATIONS.iter().filter(|(number, _)| Some(*number) > from);
     let changes = if from.is_none() {

@@ -1,22 +1,21 @@
-//! Reads `litepost_aside` and `litepost_unrouted`. A format 1 file has neither table.
+//! Reads `litepost_aside` and `litepost_unrouted`.
 
 use litepost_core::{Millis, Seq};
 use litepost_store::routing;
 use litepost_store::snapshot::{AsideRead, TopicCount, UnroutedEvent};
-use rusqlite::{Connection, params};
+use rusqlite::params;
 
 use super::{SqliteSnapshot, optional_millis, text};
-use crate::aside::{SqliteState, is_available};
+use crate::aside::SqliteState;
 use crate::cached::CachedStatements as _;
-use crate::cancelled::not_cancelled_sql;
+use crate::cancelled::CANCELLED_SEQS;
 use crate::error::StoreError;
 
 const DOING: &str = "reading set-aside events";
 
 impl<Tx> AsideRead for SqliteSnapshot<'_, Tx> {
-    fn count_aside(&self) -> Result<Option<i64>, StoreError> {
-        let count = || self.connection.value(DOING, "SELECT count(*) FROM main.litepost_aside", []);
-        is_available(self.connection)?.then(count).transpose()
+    fn count_aside(&self) -> Result<i64, StoreError> {
+        self.connection.value(DOING, "SELECT count(*) FROM main.litepost_aside", [])
     }
 
     fn unrouted_retention(&self) -> Result<Option<i64>, StoreError> {
@@ -24,13 +23,8 @@ impl<Tx> AsideRead for SqliteSnapshot<'_, Tx> {
     }
 
     fn unrouted_topics(&self) -> Result<Vec<TopicCount>, StoreError> {
-        let has_unrouted_table = is_available(self.connection)?;
-        if !has_unrouted_table {
-            return routing::count_in_log(&SqliteState(self.connection));
-        }
-
         let any_topic: Option<&str> = None;
-        let from_clause = unrouted_from_clause(self.connection, any_topic)?;
+        let from_clause = unrouted_from_clause(any_topic);
         let sql = format!("SELECT topic, count(*), min(since) {from_clause} GROUP BY topic ORDER BY topic");
         self.connection.rows(DOING, &sql, [any_topic], |row| {
             Ok(TopicCount { topic: text(row, 0)?, events: row.get(1)?, since: optional_millis(row, 2)? })
@@ -38,25 +32,13 @@ impl<Tx> AsideRead for SqliteSnapshot<'_, Tx> {
     }
 
     fn count_unrouted(&self, topic: Option<&str>) -> Result<i64, StoreError> {
-        let has_unrouted_table = is_available(self.connection)?;
-        if !has_unrouted_table {
-            return Ok(0);
-        }
-
-        let sql = format!("SELECT count(*) {}", unrouted_from_clause(self.connection, topic)?);
+        let sql = format!("SELECT count(*) {}", unrouted_from_clause(topic));
         self.connection.value(DOING, &sql, [topic])
     }
 
     fn unrouted_after(&self, topic: Option<&str>, after: Seq, limit: i64) -> Result<Vec<UnroutedEvent>, StoreError> {
-        let has_unrouted_table = is_available(self.connection)?;
-        if !has_unrouted_table {
-            return Ok(Vec::new());
-        }
-
-        let sql = format!(
-            "SELECT seq, topic, since {} AND seq > ?2 ORDER BY seq LIMIT ?3",
-            unrouted_from_clause(self.connection, topic)?
-        );
+        let sql =
+            format!("SELECT seq, topic, since {} AND seq > ?2 ORDER BY seq LIMIT ?3", unrouted_from_clause(topic));
         self.connection.rows(DOING, &sql, params![topic, after.0, limit], |row| {
             Ok(UnroutedEvent { seq: Seq(row.get(0)?), topic: text(row, 1)?, since: Millis(row.get(2)?) })
         })
@@ -64,10 +46,7 @@ impl<Tx> AsideRead for SqliteSnapshot<'_, Tx> {
 }
 
 /// The unrouted events, with the topic as `?1`. An `OR` would keep SQLite from using the index by topic.
-fn unrouted_from_clause(connection: &Connection, topic: Option<&str>) -> Result<String, StoreError> {
+fn unrouted_from_clause(topic: Option<&str>) -> String {
     let condition = if topic.is_some() { "topic = ?1" } else { "?1 IS NULL" };
-    Ok(format!(
-        "FROM main.litepost_unrouted WHERE taken = 0 AND {condition} AND {}",
-        not_cancelled_sql(connection, "seq")?
-    ))
+    format!("FROM main.litepost_unrouted WHERE taken = 0 AND {condition} AND seq NOT IN {CANCELLED_SEQS}")
 }

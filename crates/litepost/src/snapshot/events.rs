@@ -9,7 +9,7 @@ use litepost_store::snapshot::{EventRead, RowVisitor, ScanDirection, TopicCount}
 use rusqlite::{Row, params};
 
 use super::{SqliteSnapshot, optional_text, order_keyword, text};
-use crate::aside::{self, all_events};
+use crate::aside::{self, ALL_EVENTS};
 use crate::cached::CachedStatements as _;
 use crate::contract::millis;
 use crate::error::{ErrorContext as _, StoreError};
@@ -33,10 +33,9 @@ impl<Tx> EventRead for SqliteSnapshot<'_, Tx> {
         direction: ScanDirection,
         visit: RowVisitor<'_, SearchHit>,
     ) -> Result<(), StoreError> {
-        let events_table = all_events(self.connection)?;
         let order = order_keyword(direction);
         let sql =
-            format!("SELECT {SEARCH_HIT_COLUMNS} FROM {events_table} WHERE seq BETWEEN ?1 AND ?2 ORDER BY seq {order}");
+            format!("SELECT {SEARCH_HIT_COLUMNS} FROM {ALL_EVENTS} WHERE seq BETWEEN ?1 AND ?2 ORDER BY seq {order}");
 
         let mut statement = self.connection.prepare_cached(&sql).doing(DOING)?;
         for event in statement.query_map([range.start().0, range.end().0], decode_search_hit).doing(DOING)? {
@@ -48,9 +47,7 @@ impl<Tx> EventRead for SqliteSnapshot<'_, Tx> {
     }
 
     fn position_of(&self, id: &str, range: RangeInclusive<Seq>) -> Result<Option<Seq>, StoreError> {
-        let events_table = all_events(self.connection)?;
-        let sql =
-            format!("SELECT seq FROM {events_table} WHERE seq BETWEEN ?1 AND ?2 AND id = ?3 ORDER BY seq LIMIT 1");
+        let sql = format!("SELECT seq FROM {ALL_EVENTS} WHERE seq BETWEEN ?1 AND ?2 AND id = ?3 ORDER BY seq LIMIT 1");
         self.connection.row(DOING, &sql, params![range.start().0, range.end().0, id], |row| row.get(0).map(Seq))
     }
 
@@ -64,8 +61,7 @@ impl<Tx> EventRead for SqliteSnapshot<'_, Tx> {
 
     /// The event at `seq`, in the log or set aside, with at most the first `max_bytes` bytes of its payload.
     fn event_body(&self, seq: Seq, max_bytes: usize) -> Result<Option<EventWithBody>, StoreError> {
-        let aside_table = aside::is_available(self.connection)?.then_some("litepost_aside");
-        for table in std::iter::once("litepost_outbox").chain(aside_table) {
+        for table in ["litepost_outbox", "litepost_aside"] {
             let sql = format!(
                 "SELECT {SEARCH_HIT_COLUMNS}, headers, version, source, deliver_after, expires_at FROM main.{table} WHERE seq = ?1"
             );

@@ -16,7 +16,7 @@ use crate::cached::CachedStatements as _;
 use crate::error::{ErrorContext as _, StoreError};
 use crate::integrity::{self, IntegrityCheckMode};
 use crate::schema::{self, SchemaState};
-use crate::{aside, digest, sqloutbox};
+use crate::{digest, sqloutbox};
 
 pub(super) const DOING: &str = "verifying the file";
 
@@ -86,10 +86,6 @@ impl VerifiableSnapshot for SqliteSnapshot<'_> {
 
     /// The positions that are recorded as unrouted, but whose events are neither in the log nor set aside.
     fn missing_unrouted(&self, limit: i64) -> Result<Vec<Seq>, StoreError> {
-        if !aside::is_available(self.connection)? {
-            return Ok(Vec::new());
-        }
-
         let sql = "SELECT seq FROM main.litepost_unrouted u WHERE NOT EXISTS (SELECT 1 FROM main.litepost_aside WHERE seq = u.seq) \
             AND NOT EXISTS (SELECT 1 FROM main.litepost_outbox WHERE seq = u.seq) ORDER BY seq LIMIT ?1";
         self.connection.rows(DOING, sql, [limit], |row| row.get(0).map(Seq))

@@ -1,4 +1,4 @@
-//! Compares the triggers that protect the log, and the view that one of them uses, with those of a new file.
+//! Compares the triggers that protect the log with those of a new file.
 
 use std::collections::HashMap;
 
@@ -12,14 +12,7 @@ use crate::schema;
 pub(super) fn check(snapshot: &Connection, problems: &mut Vec<VerifyProblem>) -> Result<(), StoreError> {
     let fresh = Connection::open_in_memory().doing(DOING)?;
     let here = texts(snapshot)?;
-    let version = if here.contains_key("litepost_relay_cancel_insert") || crate::cancelled::is_available(snapshot)? {
-        3
-    } else if here.contains_key("litepost_aside_update") || crate::aside::is_available(snapshot)? {
-        2
-    } else {
-        1
-    };
-    fresh.execute_batch(&schema::definitions(version).join(";")).doing(DOING)?;
+    fresh.execute_batch(&schema::definitions(schema::VERSION).join(";")).doing(DOING)?;
     let mut wanted: Vec<_> = texts(&fresh)?.into_iter().collect();
     if let Some(limit) = schema::max_pending(snapshot)?
         && !schema::has_known_trigger(snapshot)?
@@ -45,8 +38,7 @@ fn texts(connection: &Connection) -> Result<HashMap<String, String>, StoreError>
     let mut statement = connection
         .prepare(
             "SELECT lower(name), sql FROM main.sqlite_schema WHERE type = 'trigger' \
-             AND lower(tbl_name) IN ('litepost_outbox', 'litepost_aside', 'litepost_relay_cancel') \
-             OR lower(tbl_name) = 'litepost_take_version'",
+             AND lower(tbl_name) IN ('litepost_outbox', 'litepost_aside', 'litepost_relay_cancel')",
         )
         .doing(DOING)?;
     let rows = statement.query_map([], |row| Ok((row.get(0)?, row.get(1)?))).doing(DOING)?;

@@ -8,9 +8,9 @@ use litepost_store::operations::OperationScope;
 use litepost_store::snapshot::{BlockedHead, TypeRead};
 use rusqlite::{Row, params};
 
-use super::cursors::{decode_group_kind, not_cancelled_condition, state_index_clause};
+use super::cursors::{BY_STATE_INDEX, NOT_CANCELLED, decode_group_kind};
 use super::{SqliteSnapshot, text};
-use crate::aside::{self, all_events};
+use crate::aside::ALL_EVENTS;
 use crate::cached::CachedStatements as _;
 use crate::error::StoreError;
 use crate::log::only_for;
@@ -24,20 +24,14 @@ impl<Tx> TypeRead for SqliteSnapshot<'_, Tx> {
         state: BlockedState,
         limit: u32,
     ) -> Result<Vec<BlockedHead>, StoreError> {
-        let aside_type = if aside::is_available(self.connection)? {
-            "(SELECT type FROM main.litepost_aside WHERE seq = first_seq)"
-        } else {
-            "NULL"
-        };
         // With the lanes named, SQLite can use the index by state, and reads no row of another state.
         let sql = format!(
             "SELECT lane, line_kind, line, first_seq, waiting, error IS NOT NULL, next_attempt, \
-             coalesce((SELECT type FROM main.litepost_outbox WHERE seq = first_seq), {aside_type}) \
-             FROM main.litepost_blocked {} WHERE destination = ?1 \
+             coalesce((SELECT type FROM main.litepost_outbox WHERE seq = first_seq), \
+               (SELECT type FROM main.litepost_aside WHERE seq = first_seq)) \
+             FROM main.litepost_blocked {BY_STATE_INDEX} WHERE destination = ?1 \
              AND lane IN (SELECT lane FROM main.litepost_cursor WHERE destination = ?1) \
-             AND state = ?2 AND waiting > 0 AND {} LIMIT ?3",
-            state_index_clause(self.connection)?,
-            not_cancelled_condition(self.connection)?
+             AND state = ?2 AND waiting > 0 AND {NOT_CANCELLED} LIMIT ?3"
         );
         self.connection.rows(DOING, &sql, params![destination, state.as_str(), limit], decode_head)
     }
@@ -57,9 +51,8 @@ impl<Tx> TypeRead for SqliteSnapshot<'_, Tx> {
         limit: u32,
     ) -> Result<Vec<Seq>, StoreError> {
         let sql = format!(
-            "SELECT seq FROM {} WHERE seq > ?1 AND seq <= ?2 AND type = ?3 AND (?4 IS NULL OR coalesce({}, ?4) = ?4) \
+            "SELECT seq FROM {ALL_EVENTS} WHERE seq > ?1 AND seq <= ?2 AND type = ?3 AND (?4 IS NULL OR coalesce({}, ?4) = ?4) \
              AND (?5 <> 'topic' OR topic = ?6) AND (?5 <> 'key' OR key = ?6) ORDER BY seq LIMIT ?7",
-            all_events(self.connection)?,
             only_for!()
         );
         let values = params![after.0, last.0, kind, destination, scope.kind(), scope.name(), limit];
@@ -67,7 +60,7 @@ impl<Tx> TypeRead for SqliteSnapshot<'_, Tx> {
     }
 
     fn each_type(&self, visit: &mut dyn FnMut(&str) -> ControlFlow<()>) -> Result<(), StoreError> {
-        let sql = format!("SELECT type FROM {}", all_events(self.connection)?);
+        let sql = format!("SELECT type FROM {ALL_EVENTS}");
         self.each_row(DOING, &sql, [], |row| Ok(visit(&text(row, 0)?)))
     }
 }

@@ -9,6 +9,7 @@ use serde::Serialize;
 
 use super::layout::SqloutboxTables;
 use super::receipts::{self, ImportedReceipt};
+use crate::aside::ALL_EVENTS;
 use crate::cached::CachedStatements as _;
 use crate::error::{ErrorContext as _, StoreError};
 use crate::schema::{self, SchemaState};
@@ -26,8 +27,7 @@ pub fn position_of(connection: &Connection, namespace: &str, number: i64) -> Res
     let sql = format!(
         "SELECT coalesce(min(CASE WHEN json_extract(nullif(headers, ''), '$.\"{SEQ_HEADER}\"') = ?2 THEN seq END), \
          max(CASE WHEN seq = ?2 AND ?2 > coalesce((SELECT CAST(value AS INTEGER) FROM main.litepost_meta \
-           WHERE name = 'sqloutbox_hwm:' || ?1), 0) THEN seq END)) FROM {} WHERE topic = ?1",
-        crate::aside::all_events(connection)?
+           WHERE name = 'sqloutbox_hwm:' || ?1), 0) THEN seq END)) FROM {ALL_EVENTS} WHERE topic = ?1"
     );
     let found: Option<i64> = connection.value(DOING, &sql, params![namespace, number])?;
     Ok(found.map(Seq))
@@ -72,6 +72,7 @@ pub fn sightings(connection: &Connection, namespace: &str, seq: i64) -> Result<V
     let snapshot = connection.unchecked_transaction().doing(DOING)?;
     let mut found = Vec::new();
     if schema::version(&snapshot)? != SchemaState::Absent {
+        schema::require_known(&snapshot)?;
         found.extend(of_litepost(&snapshot, namespace, seq)?);
         let receipt = receipts::covering(&snapshot, seq)?.filter(|receipt| receipt.namespace == namespace);
         found.extend(receipt.map(|receipt| SqloutboxRowStatus::Delivered { synced_at: None, receipt: Some(receipt) }));
@@ -115,8 +116,7 @@ fn of_litepost(connection: &Connection, namespace: &str, seq: i64) -> Result<Vec
     let mut found = rows(
         connection,
         &format!(
-            "SELECT seq, id FROM {} WHERE topic = ?2 AND json_extract(nullif(headers, ''), '$.\"sqloutbox-seq\"') = ?1 ORDER BY seq",
-            crate::aside::all_events(connection)?
+            "SELECT seq, id FROM {ALL_EVENTS} WHERE topic = ?2 AND json_extract(nullif(headers, ''), '$.\"sqloutbox-seq\"') = ?1 ORDER BY seq"
         ),
         (namespace, seq),
         |row| Ok(SqloutboxRowStatus::Moved { seq: Seq(row.get(0)?), id: row.get(1)? }),

@@ -4,6 +4,7 @@
 //! sqloutbox's daemon can go on with what is left, since the row behind one that is taken out is linked to the one before it, or
 //! to none.
 
+use litepost_store::operations::AuditAttribution;
 use rusqlite::{Connection, OptionalExtension as _, Transaction, TransactionBehavior, params};
 use serde_json::json;
 

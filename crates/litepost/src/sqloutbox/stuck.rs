@@ -10,6 +10,7 @@ use serde::Serialize;
 use super::chain::{ChainBreakKind, ChainChecker};
 use super::layout::SqloutboxTables;
 use super::{SEQ_HEADER, survey};
+use crate::aside::ALL_EVENTS;
 use crate::error::{ErrorContext as _, StoreError};
 use crate::schema::{self, SchemaState};
 
@@ -63,6 +64,7 @@ pub fn stuck(connection: &Connection, table: &str) -> Result<Vec<StuckSqloutboxR
 
     let mut stuck_rows = Vec::new();
     if matches!(schema::version(&snapshot)?, SchemaState::Current(_) | SchemaState::Older(_)) {
+        schema::require_known(&snapshot)?;
         stuck_rows = find_stuck_in_log(&snapshot, table)?;
     }
     if let Some(layout) = SqloutboxTables::read(&snapshot)? {
@@ -88,12 +90,10 @@ fn find_stuck_in_log(connection: &Connection, table: &str) -> Result<Vec<StuckSq
           (SELECT c.acked + 1 FROM main.litepost_outbox WHERE seq > c.acked LIMIT 1)), 'destination', 0, state_error, 0 \
         FROM main.litepost_cursor AS c WHERE state <> 'closed'";
 
-    let event_column_sql = |column: &str| -> Result<String, StoreError> {
-        Ok(format!("(SELECT {column} FROM {} WHERE seq = position)", crate::aside::all_events(connection)?))
-    };
+    let event_column_sql = |column: &str| format!("(SELECT {column} FROM {ALL_EVENTS} WHERE seq = position)");
     // An imported event carries its sqloutbox number in a header. A replay (`only_for`) goes by its position instead.
     let original_number_sql = format!("iif(json_valid(headers), json_extract(headers, '$.\"{SEQ_HEADER}\"'), NULL)");
-    let topic_sql = event_column_sql("topic")?;
+    let topic_sql = event_column_sql("topic");
 
     // Selects the fields of `StuckSqloutboxRow` in order. An outage at a position without an event counts as `lost`.
     // Isolated rows come last, so that the limit hides no table that is stuck as a whole.
@@ -103,8 +103,8 @@ fn find_stuck_in_log(connection: &Connection, table: &str) -> Result<Vec<StuckSq
          sum(is_isolated) = count(*) AS is_only_isolated FROM ({stuck_positions_sql}) \
          WHERE position IS NOT NULL AND ((namespace = ?2 AND ?2 <> '') OR (state <> 'destination' AND {} = ?1)) \
          GROUP BY position, destination ORDER BY is_only_isolated, position, destination LIMIT {MAX_LISTED_ROWS}",
-        event_column_sql(&format!("iif(coalesce(only_for, '') = '', {original_number_sql}, NULL)"))?,
-        event_column_sql("type")?,
+        event_column_sql(&format!("iif(coalesce(only_for, '') = '', {original_number_sql}, NULL)")),
+        event_column_sql("type"),
     );
 
     let mut statement = connection.prepare(&sql).doing(DOING)?;

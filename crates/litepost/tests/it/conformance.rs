@@ -53,20 +53,3 @@ fn create() -> Box<dyn Harness> {
 }
 
 litepost_testkit::store_conformance!(create);
-
-#[test]
-fn format_1_counts_retention_from_the_settlement() {
-    let create = || -> Box<dyn Harness> {
-        let mut file = file();
-        file.path.set_file_name("format-1.db");
-        rusqlite::Connection::open(&file.path).unwrap().execute_batch(litepost_testkit::FORMAT_1).unwrap();
-        Box::new(Sqlite { store: SqliteStore::new(&file.path), file })
-    };
-    for case in [
-        "retention_counts_from_the_last_destination_while_events_keep_coming",
-        "retention_starts_again_after_a_rewind",
-        "blocked_events_are_retained_from_their_own_settlement",
-    ] {
-        litepost_testkit::store_conformance::run(case, create);
-    }
-}

@@ -196,6 +196,7 @@ fn only_migrate_upgrades_a_format_1_file() {
     connection.execute_batch(litepost_testkit::FORMAT_1).unwrap();
     assert_eq!(schema::install(&mut connection).unwrap().to, 1);
     schema::require_current(&connection).unwrap();
+    assert!(matches!(schema::require_known(&connection), Err(StoreError::SchemaOlder { found: 1, known: 3 })));
     assert_eq!(schema::migrate(&mut connection).unwrap(), schema::MigrationReport { from: Some(1), to: 3 });
     assert!(!connection.prepare("SELECT 1 FROM sqlite_schema WHERE type = 'view'").unwrap().exists([]).unwrap());
 }

@@ -220,20 +220,6 @@ fn a_guard_that_is_gone_or_weakened_is_named() {
 }
 
 #[test]
-fn a_view_that_hides_versions_from_their_guard_is_named() {
-    // Only format 1 has the view.
-    let app = Connection::open_in_memory().unwrap();
-    app.execute_batch(litepost_testkit::FORMAT_1).unwrap();
-    let trigger: String = app
-        .query_row("SELECT sql FROM sqlite_schema WHERE name = 'litepost_take_version_insert'", [], |row| row.get(0))
-        .unwrap();
-    let view = "CREATE VIEW litepost_take_version AS SELECT topic, key, NULL AS version, NULL AS only_for FROM litepost_version";
-    app.execute_batch(&format!("DROP VIEW litepost_take_version; {view}; {trigger}")).unwrap();
-    let found = verify(&app).unwrap().problems;
-    assert_eq!(found, [VerifyProblem::GuardDiffers { object: "litepost_take_version".into() }]);
-}
-
-#[test]
 fn a_damaged_page_and_a_truncated_file_never_pass() {
     let file = used();
     let whole = open(&file.path);

@@ -17,7 +17,6 @@ use litepost_relay::remote;
 use litepost_relay::stores::OutboxLocation;
 use litepost_store::ledger::LaneHistory;
 use litepost_store::operations::{self, RoutingForecast, postponement};
-use litepost_store::routing::{ConfiguredDestination, DestinationProfile, check_routing};
 
 use crate::failure::CommandError;
 use crate::{filesystem, store};
@@ -105,8 +104,8 @@ pub(super) fn on_copy_setting(config: &Config, file: &OutboxFile) -> OnCopy {
     config.apps.iter().find(|app| app.name == file.app).map(|app| app.on_copy).unwrap_or_default()
 }
 
-/// The obstacles that any store can have: the outbox is a copy, or a destination's configured lanes or filter conflict
-/// with its stored state.
+/// The obstacles that any store can have: the outbox is a copy, or a destination's configured lanes conflict with
+/// its stored state.
 fn inspect_delivery_state(file: &OutboxFile, on_copy: OnCopy) -> Result<Vec<InspectionFinding>, StoreError> {
     let mut obstacles = Vec::new();
     if file.location.store().read(|snapshot| Ok(snapshot.is_copy()))? {
@@ -128,26 +127,6 @@ fn inspect_delivery_state(file: &OutboxFile, on_copy: OnCopy) -> Result<Vec<Insp
         for error in forecast.obstacles {
             obstacles.push(InspectionFinding::broken(error.to_string(), error.hint_for(&destination.name)));
         }
-    }
-
-    let filters = crate::commands::locate::routing(file);
-    let stored_state = file.location.store().stored_state()?;
-    // Only the filter (`routing`) and `on_dead` come from the configuration. The other settings get fixed values.
-    let to_config = |(routing, (_, policy)): (_, &(Destination, DeliveryPolicy))| ConfiguredDestination {
-        routing,
-        start: lanes::StartPosition::Earliest,
-        continues: false,
-        is_table_file: false,
-        profile: DestinationProfile { receiver: None, holds: policy.on_dead == litepost_core::pipeline::OnDead::Hold },
-    };
-    let configs: Vec<_> = filters.into_iter().zip(&file.routes).map(to_config).collect();
-
-    // A format 1 file refuses a new filter that matches older unrouted or pending events. Unrouted ones do not count
-    // with `retain_unrouted = "0s"` in the file, which a relay stores at its start.
-    for config in &configs {
-        let routing_error = check_routing(&*stored_state, &config.routing.destination, &configs).err();
-        let refusal = routing_error.as_ref().map(error_finding);
-        obstacles.extend(refusal.filter(|refusal| !obstacles.contains(refusal)));
     }
     Ok(obstacles)
 }

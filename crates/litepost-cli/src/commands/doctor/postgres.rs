@@ -1,6 +1,6 @@
 //! The checks of an outbox in PostgreSQL: old transactions, bloat and the server's settings.
 
-use litepost_postgres::{PostgresStore, SchemaState, schema};
+use litepost_postgres::{PostgresStore, schema};
 use litepost_store::{Store, StoreError};
 
 use super::{CheckLevel, DoctorReport, delivery};
@@ -14,10 +14,9 @@ pub(super) fn examine_store(report: &mut DoctorReport, store: &PostgresStore) {
 
 /// Checks the schema's version, the state of delivery, and the server's health.
 fn run_checks(report: &mut DoctorReport, store: &PostgresStore) -> Result<(), StoreError> {
-    let version = if let SchemaState::Older(version) = store.schema_state()? { version } else { schema::VERSION };
     (store as &dyn Store).read(|snapshot| {
         let no_hint = "";
-        report.add("schema", CheckLevel::Fine, format!("version {version}"), no_hint);
+        report.add("schema", CheckLevel::Fine, format!("version {}", schema::VERSION), no_hint);
         delivery(report, snapshot)
     })?;
 

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use litepost::StoreError;
 use litepost::connection::{self, AccessMode};
 use litepost::limits::{BYTES_MIN, DEFAULT_MAX_HEADER_BYTES, DEFAULT_MAX_PAYLOAD_BYTES};
+use litepost::schema::{self, SchemaState};
 use litepost_relay::stores::OutboxLocation;
 
 use crate::events::EventSizes;
@@ -12,6 +13,8 @@ use crate::events::EventSizes;
 /// What to do about a refusal of [`SizeLimitCache::check`].
 pub(super) const HINT: &str =
     "send a reference to the data, or raise the limit in the configuration and run `litepost migrate`";
+
+const UNLIMITED: [i64; 2] = [i64::MAX; 2];
 
 /// `max_payload_bytes` and `max_header_bytes` of the outboxes that have been read.
 #[derive(Default)]
@@ -28,14 +31,9 @@ impl SizeLimitCache {
     /// Reads, caches and returns the payload and header limits of `outbox`, in bytes. If reading fails, the earlier
     /// limits stay, and writing the event reports the failure.
     pub(super) fn refresh_limits(&mut self, outbox: &OutboxLocation) -> [i64; 2] {
-        const UNLIMITED: [i64; 2] = [i64::MAX; 2];
-
         let cached_limits = self.limits_by_outbox.entry(outbox.to_owned()).or_insert(UNLIMITED);
         if !outbox.exists() {
             *cached_limits = [DEFAULT_MAX_PAYLOAD_BYTES, DEFAULT_MAX_HEADER_BYTES];
-        } else if crate::outdated::is_format_1(outbox) {
-            // SQLite's storage format 1 has no size limits.
-            *cached_limits = UNLIMITED;
         } else if let Ok(limits) = read_stored_limits(outbox) {
             *cached_limits = limits;
         }
@@ -80,5 +78,10 @@ pub(super) fn read_stored_limits(outbox: &OutboxLocation) -> Result<[i64; 2], St
             return Ok(limits.map(|limit| limit.unwrap_or(i64::MAX)));
         }
     };
+
+    // The trigger of SQLite's format 1 enforces no size limits.
+    if schema::version(&connection)? == SchemaState::Older(1) {
+        return Ok(UNLIMITED);
+    }
     Ok([litepost::limits::max_payload_bytes(&connection)?, litepost::limits::max_header_bytes(&connection)?])
 }

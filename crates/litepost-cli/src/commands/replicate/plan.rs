@@ -101,7 +101,7 @@ fn print_dry_run(out: &mut BufferedStdout, name: &str, dry_run: &DryRunReport) -
 fn print_plan(out: &mut BufferedStdout, name: &str, plan: &ReplicationPlan) -> Result<(), CommandError> {
     out.line(format_args!("{name} would replicate {} (nothing was changed):", count(plan.tables.len(), "table")))?;
     if plan.migrates_outbox {
-        out.line("  create or upgrade litepost's tables in the source")?;
+        out.line("  create litepost's tables in the source")?;
     }
 
     for table in &plan.tables {

@@ -12,6 +12,7 @@ use litepost_store::health::{HealthProblem, Severity};
 use crate::failure::CommandError;
 use crate::output::{self, BufferedStdout, harmless};
 use crate::places::OutboxSelection;
+use crate::places::describe_skipped_file;
 use crate::report;
 use crate::status_rows::sources::{self, SourceRow};
 use crate::status_rows::{OutboxRow, StatusRow};
@@ -105,8 +106,7 @@ impl PatternStatuses {
             if pattern.is_replica_source {
                 add_skipped_sources(pattern, rows);
             } else {
-                let describe_skip =
-                    |(path, error): &(PathBuf, StoreError)| format!("skipping {}: {error}", path.display());
+                let describe_skip = |(path, error): &(PathBuf, StoreError)| describe_skipped_file(path, error);
                 for line in truncate_list(pattern.skipped_files.iter().map(describe_skip), "`litepost doctor`") {
                     report::say(&format!("warning: {line}"));
                 }

@@ -5,6 +5,7 @@ use litepost_testkit::release::{path, sha256};
 use serde_json::{Value, json};
 
 use super::format_1;
+use super::older_formats::refuse_and_migrate;
 
 #[test]
 fn published_migrations_and_fixtures_are_unchanged() {
@@ -75,19 +76,9 @@ fn finish_delivery(project: &Project) {
 }
 
 #[test]
-fn format_1_is_delivered_without_a_migration() {
-    let project = format_1();
-    let schema =
-        || text(&project, "shop.db", "SELECT group_concat(sql) FROM sqlite_schema WHERE name LIKE 'litepost%'");
-    let before = schema();
-    finish_delivery(&project);
-    assert_eq!(schema(), before, "released producers may still be writing to this file");
-}
-
-#[test]
 fn format_1_is_delivered_after_migrate() {
     let project = format_1();
-    project.good(&["migrate"]);
+    refuse_and_migrate(&project, "shop.db");
     finish_delivery(&project);
 }
 

@@ -8,6 +8,7 @@ mod http;
 mod interfaces;
 mod ninth;
 mod rust_names;
+mod older_formats;
 mod second;
 #[cfg(feature = "failpoints")]
 mod sixth;
@@ -94,8 +95,13 @@ struct Scenario {
 }
 
 impl Scenario {
+    /// The scenario's installation, in the current format.
     fn project(&self) -> Project {
-        self.fixture.as_deref().map_or_else(format_1, installation)
+        let project = self.fixture.as_deref().map_or_else(format_1, installation);
+        if self.fixture.as_deref().is_none_or(|name| name.starts_with("0.1.1/")) {
+            litepost::schema::migrate(&mut project.database("shop.db")).unwrap();
+        }
+        project
     }
 }
 

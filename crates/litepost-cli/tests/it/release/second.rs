@@ -2,14 +2,20 @@
 //!
 //! `tests/release/record-0.1.1.sh` shows what each installation holds.
 
-use litepost::schema::SchemaState;
 use litepost_testkit::cli::{Answer, Project};
 use serde_json::{Value, json};
 
 use super::data::{deliver, ids, lines, stock, text};
 use super::installation;
+use super::older_formats::refuse_and_migrate;
 
 const RELEASES: [&str; 3] = ["0.1.1", "0.1.2", "0.1.3"];
+
+fn migrate_if_older(project: &Project, release: &str, database: &str) {
+    if release == "0.1.1" {
+        refuse_and_migrate(project, database);
+    }
+}
 
 /// Finishes the delivery of the script's `outbox` installation, in either store.
 pub(super) fn finish_outbox(project: &Project) {
@@ -57,21 +63,13 @@ pub(super) fn finish_outbox(project: &Project) {
 #[test]
 fn events_set_aside_are_delivered() {
     for release in RELEASES {
-        for migrates in [false, true] {
-            let project = installation(&format!("{release}/sqlite-outbox"));
-            assert_eq!(
-                text(
-                    &project,
-                    "shop.db",
-                    "SELECT group_concat(id, ' ') FROM (SELECT id FROM litepost_aside ORDER BY seq)"
-                ),
-                "held-2 held-3 email-1 email-2 coupon-2 invoice-1 refund-1 due future refund-2"
-            );
-            if migrates {
-                project.good(&["migrate"]);
-            }
-            finish_outbox(&project);
-        }
+        let project = installation(&format!("{release}/sqlite-outbox"));
+        assert_eq!(
+            text(&project, "shop.db", "SELECT group_concat(id, ' ') FROM (SELECT id FROM litepost_aside ORDER BY seq)"),
+            "held-2 held-3 email-1 email-2 coupon-2 invoice-1 refund-1 due future refund-2"
+        );
+        migrate_if_older(&project, release, "shop.db");
+        finish_outbox(&project);
     }
 }
 
@@ -80,6 +78,7 @@ fn change_triggers_keep_capturing() {
     for release in RELEASES {
         let project = installation(&format!("{release}/changes"));
         project.execute("shop.db", "INSERT INTO orders VALUES (2, 1.5)");
+        migrate_if_older(&project, release, "shop.db");
         project.good(&["run", "--until-idle"]);
         project.execute("shop.db", "DELETE FROM orders WHERE id = 1; DELETE FROM users");
         project.good(&["run", "--until-idle"]);
@@ -114,6 +113,7 @@ mod system {
             // The released triggers log this change. The destination's own change shows whether its rows are copied again.
             project.execute("shop.db", "UPDATE files SET content = x'01' WHERE id = 4");
             project.execute("copy.db", "UPDATE files SET name = 'kept' WHERE id = 1");
+            migrate_if_older(&project, release, "shop.db");
             project.good(&["run", "--until-idle"]);
             let names = "SELECT group_concat(name, ' ') FROM (SELECT name FROM files ORDER BY id)";
             assert_eq!(text(&project, "copy.db", names), "kept renamed f4 f5 f6 f7 f8 f9 f10 f11 f12 f13 f15");
@@ -125,13 +125,6 @@ mod system {
             );
             project.execute("copy.db", "UPDATE files SET name = 'f1' WHERE id = 1");
             project.good(&["replicate", "--config", "litepost.toml", "--verify"]);
-            let source = project.database("shop.db");
-            let (SchemaState::Older(format) | SchemaState::Current(format)) =
-                litepost::schema::version(&source).unwrap()
-            else {
-                panic!("the schema is not a released one");
-            };
-            assert_eq!(format, if release == "0.1.1" { 2 } else { 3 }, "a replica does not migrate its source");
         }
     }
 
@@ -153,6 +146,7 @@ mod system {
             let project = installation(&format!("{release}/writer"));
             let rows = || ["bolt", "counter", "last"].map(|item| stock(&project, item));
             assert_eq!(rows(), ["1,2,3,4,5", "1", ""]);
+            migrate_if_older(&project, release, "data/stock.db");
             let mut run = project.command(&["run", "--until-idle"]);
             run.env("PYTHONPATH", litepost_testkit::release::path("clients/python/src"));
             let answer = Answer::of(run.output().unwrap());

@@ -8,6 +8,7 @@ use litepost_testkit::servers::{MariaDb, Postgres};
 
 use super::fourth::{check_records, finish_left_out};
 use super::interfaces::json_fields;
+use super::older_formats::{assert_refused, paste_hint, refuse_and_migrate};
 use super::second::finish_outbox;
 use super::third::{Warehouse, check_history, finish_cancelled};
 use super::{installation, scenarios};
@@ -35,16 +36,20 @@ fn outbox_in_postgres(server: &Postgres, name: &str) -> Project {
 #[test]
 fn a_postgres_outbox_with_several_partitions_is_delivered() {
     let server = Postgres::start_with(&["fsync=off"]);
-    for migrates in [false, true] {
-        let project = postgres_outbox(&server);
-        let stored = "SELECT (SELECT count(DISTINCT tableoid) > 1 FROM litepost_log_data), \
+    let project = postgres_outbox(&server);
+    let stored = "SELECT (SELECT count(DISTINCT tableoid) > 1 FROM litepost_log_data), \
                       (SELECT count(*) FROM litepost_aside), (SELECT count(*) FROM litepost_outbox)";
-        assert_eq!(server.psql(stored), "t|10|3");
-        if migrates {
-            project.good(&["migrate"]);
-        }
-        finish_outbox(&project);
-    }
+    assert_eq!(server.psql(stored), "t|10|3");
+
+    let state = "SELECT (SELECT array_agg(c) FROM litepost_cursor c), (SELECT array_agg(m) FROM litepost_meta m), \
+                 (SELECT h FROM litepost_head h), (SELECT count(*) FROM litepost_audit)";
+    let before = server.psql(state);
+    let refusal = assert_refused(&project);
+    assert_eq!(server.psql(state), before);
+    project.good(&["enqueue", "--topic", "unrouted", "--payload", &"x".repeat(2_000)]);
+
+    paste_hint(&project, &refusal);
+    finish_outbox(&project);
 }
 
 #[test]
@@ -52,13 +57,17 @@ fn released_json_fields_remain_in_postgres() {
     let (server, mut names) = (Postgres::start_with(&["fsync=off"]), BTreeSet::new());
     for scenario in scenarios("json-commands-postgres.txt") {
         let project = scenario.fixture.as_deref().map_or_else(
-            || postgres_outbox(&server),
+            || {
+                let project = postgres_outbox(&server);
+                project.good(&["migrate"]);
+                project
+            },
             |name| {
                 if path(&format!("tests/release/{name}/target.sql")).exists() {
                     return in_postgres(&server, name, "target.sql");
                 }
                 server.psql("DROP SCHEMA public CASCADE; CREATE SCHEMA public");
-                installation(name)
+                scenario.project()
             },
         );
         project.write("url", server.url());
@@ -67,11 +76,30 @@ fn released_json_fields_remain_in_postgres() {
     assert_kept("json-postgres", &names);
 }
 
+#[test]
+fn an_old_outbox_moves_to_postgres_only_after_migrate() {
+    let server = Postgres::start_with(&["fsync=off"]);
+    let project = super::format_1();
+    project.execute("shop.db", "CREATE TABLE notes (id INTEGER PRIMARY KEY)");
+    let event_ids = project.column::<String>("shop.db", "SELECT id FROM litepost_outbox ORDER BY seq");
+    let url = server.url();
+
+    let refusal = project.bad(1, &["replicate", "shop.db", &url, "--cutover"]);
+    assert_eq!(server.psql("SELECT count(*) FROM pg_tables WHERE schemaname = 'public'"), "0");
+
+    paste_hint(&project, &refusal);
+    project.good(&["replicate", "shop.db", &url, "--until-idle"]);
+    project.good(&["replicate", "shop.db", &url, "--cutover"]);
+    let moved_ids = server.psql("SELECT id FROM litepost_log WHERE topic !~ '^.litepost' ORDER BY seq");
+    assert_eq!(moved_ids, event_ids.join("\n"));
+}
+
 /// bolt 2, nut 2 and late 1 were applied after the cursor was last saved. The key `blocked` waits for its item.
 fn finish_ledger(project: &Project, sql: impl Fn(&str) -> String) {
     let rows = || sql(ROWS).replace('\n', " ");
     assert_eq!(rows(), "bolt1 bolt2 late1 nut1 nut2");
     sql("INSERT INTO items VALUES ('blocked')");
+    refuse_and_migrate(project, "shop.db");
     project.good(&["run", "--until-idle"]);
     assert_eq!(rows(), "blocked1 blocked2 bolt1 bolt2 bolt3 late1 nut1 nut2 nut3");
     project.good(&["verify", "--remote"]);

@@ -2,7 +2,7 @@
 
 use litepost_testkit::cli::Project;
 
-use crate::aside::{outbox, route, routed_format_1, settle, write};
+use crate::aside::{outbox, route, settle, write};
 use crate::recovery::{self, applied, run};
 use crate::system::moved::{KEYS, before, move_b, numbers};
 
@@ -75,17 +75,6 @@ fn a_moved_backlog_is_kept_although_unrouted_events_are_dropped() {
         settle(&project);
         assert_eq!(applied(&project), "1 3 5 2 4", "sink: {sink}");
     }
-}
-
-#[test]
-fn format_1_keeps_a_moved_backlog_until_it_is_migrated() {
-    let project = routed_format_1("", &["a"]);
-    fall_behind(&project, "", true);
-    move_while_paused(&project, "", true);
-    assert!(project.bad(1, &["run", "--until-idle"]).contains("litepost migrate"));
-    project.good(&["migrate"]);
-    settle(&project);
-    assert_eq!(applied(&project), "1 3 5 2 4");
 }
 
 #[test]

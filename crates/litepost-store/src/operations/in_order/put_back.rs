@@ -52,8 +52,7 @@ pub(super) fn is_possible(
         .filter(|name| *name != destination)
         .map(|name| PendingEventFilter::read(snapshot, name))
         .collect::<Result<Vec<_>, _>>()?;
-    // Only a format that can set events aside can store a pruned event again.
-    let log_start = if snapshot.can_set_aside()? { snapshot.bounds()?.map(|(oldest_seq, _)| oldest_seq) } else { None };
+    let log_start = snapshot.bounds()?.map(|(oldest_seq, _)| oldest_seq);
 
     for letter in letters {
         // The payload is not needed, so zero bytes of it are read.
