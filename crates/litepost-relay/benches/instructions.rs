@@ -11,13 +11,15 @@
 use std::path::Path;
 
 use litepost::connection::{self, AccessMode, ConnectionOptions};
-use litepost::lanes::{LaneStore, Lease, LeaseClaim, LeaseResponse, StartPosition};
+use litepost::lanes::LaneStore;
 use litepost::log::LogReader;
 use litepost::{NewEvent, enqueue, schema};
 use litepost_core::pipeline::{DeliveryCounters, LaneState, PipelineAction, Settlement};
 use litepost_core::statement::Statement;
 use litepost_core::{BindValue, ClockReading, Millis, Outcome, Pipeline, PipelineConfig, Rejection, Seq};
 use litepost_relay::dialect::{ArgumentShape, Dialect, translate};
+use litepost_store::LaneWrite as _;
+use litepost_store::lanes::{Lease, LeaseClaim, LeaseResponse, StartPosition};
 use rusqlite::{TransactionBehavior, params};
 
 const DESTINATION: &str = "shop.none";

@@ -3,7 +3,7 @@
 //! Invariants: nothing is written, here or there; a healthy outbox that is in use never fails. So each side is read after the one
 //! that is written later: what a destination has confirmed before its ledger, and the log and the leases after it.
 
-use litepost::{LedgerProblem, StoreError, VerifyProblem};
+use litepost::StoreError;
 use litepost_core::{Seq, Unavailable};
 use litepost_engine::recovery::{self, Ledger, LedgerConflict, OutboxEvidence, decide};
 use litepost_store::Snapshot;
@@ -12,6 +12,7 @@ use litepost_store::lineage::{self, OutboxLineage};
 use litepost_store::operations::DestinationLoss;
 use litepost_store::out_of_order::OutOfOrderRecord;
 use litepost_store::snapshot::OutboxIdentity;
+use litepost_store::verify::{LedgerProblem, VerifyProblem};
 
 use crate::config::{Destination, OutboxFile};
 use crate::sink::LedgerSelector;

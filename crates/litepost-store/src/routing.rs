@@ -46,9 +46,7 @@ use std::ops::ControlFlow;
 
 use litepost_core::{Event, Seq};
 
-pub use self::change::{
-    FilterChange, FilterChangeOutcome, filter_change, lanes_to_change, needs_ledger, set_routing, unfinished,
-};
+pub use self::change::{FilterChange, FilterChangeOutcome, filter_change, lanes_to_change, set_routing};
 pub use self::ending::{
     FinalLaneState, SettledByLanes, after_reinstating, after_rewind, close, disown, lost_after, note_interrupted,
     queue_lost, rename, restarts, with_new_lanes,

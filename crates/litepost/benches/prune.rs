@@ -15,10 +15,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use litepost::connection::{self, AccessMode, ConnectionOptions};
-use litepost::lanes::{CheckpointMode, LaneStore, LeaseClaim, LeaseResponse, RetentionPolicy, StartPosition};
+use litepost::lanes::{CheckpointMode, LaneStore};
 use litepost::{NewEvent, enqueue, schema};
 use litepost_core::pipeline::{DeliveryCounters, Settlement};
 use litepost_core::{Millis, Seq};
+use litepost_store::lanes::{LeaseClaim, LeaseResponse, RetentionPolicy, StartPosition};
 use litepost_testkit::measure::{Samples, Targets, argument, figure, quick};
 use rusqlite::{TransactionBehavior, params};
 use serde_json::json;

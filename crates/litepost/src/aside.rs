@@ -9,9 +9,7 @@ pub(crate) mod released;
 mod state;
 
 use litepost_core::Seq;
-use litepost_store::lanes::DestinationFilter;
 use litepost_store::routing;
-pub use litepost_store::routing::{DEFAULT_RETAIN_UNROUTED_MS, PredecessorDestination};
 use rusqlite::Connection;
 
 pub(crate) use self::state::SqliteState;
@@ -57,25 +55,6 @@ pub(crate) fn restore_dead_letter_event(tx: &Connection, dead_id: i64) -> Result
         " FROM main.litepost_dead WHERE dead_id = ?1 AND seq < (SELECT min(seq) FROM main.litepost_outbox)"
     );
     tx.execute(sql, [dead_id]).doing(DOING).map(drop)
-}
-
-/// See [`routing::is_taking_over`].
-pub fn is_taking_over(
-    connection: &Connection,
-    predecessor: &str,
-    successor: &DestinationFilter,
-    last: Seq,
-) -> Result<bool, StoreError> {
-    routing::is_taking_over(&SqliteState(connection), predecessor, successor, last)
-}
-
-/// See [`routing::predecessors`].
-pub fn predecessors(
-    connection: &Connection,
-    successor: &str,
-    others: &[DestinationFilter],
-) -> Result<Vec<PredecessorDestination>, StoreError> {
-    routing::predecessors(&SqliteState(connection), successor, others)
 }
 
 /// Decodes invalid UTF-8 the way the log reader does, so that the names of ordering groups match.

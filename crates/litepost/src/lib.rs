@@ -106,4 +106,4 @@ pub mod wal_sharing;
 #[doc(hidden)]
 pub mod write_lock;
 #[cfg(feature = "rusqlite")]
-pub use verify::{CounterKind, LedgerProblem, VerifyProblem, VerifyReport, verify, verify_file};
+pub use verify::verify;

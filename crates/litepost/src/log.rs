@@ -11,7 +11,6 @@ use std::sync::Arc;
 
 use decode::{ChunkDecoder, columns};
 use litepost_core::{EventRef, LogChunk, Seq};
-use litepost_store::ledger::LaneHistory;
 use litepost_store::meta;
 use rusqlite::{Connection, OptionalExtension as _};
 use scan::LogScanner;
@@ -23,7 +22,6 @@ use crate::connection::{self, AccessMode};
 pub use crate::durable::WalSyncer;
 use crate::error::{ErrorContext as _, StoreError};
 use crate::schema;
-use crate::snapshot::SqliteSnapshot;
 
 /// SQL for the destination that a row of the log is addressed to, after any rename of that destination.
 macro_rules! only_for {
@@ -104,35 +102,6 @@ impl LogReader {
         Self::of(connection)
     }
 
-    /// The lane, fencing token and generation of each of a destination's lanes. A generation identifies a lane assignment.
-    pub fn tokens(&self, destination: &str) -> Result<Vec<(u32, i64, i64)>, StoreError> {
-        Ok(self.lane_history(destination)?.tokens())
-    }
-
-    /// The generations of the earlier lane assignments whose ledger rows a rewind has invalidated.
-    pub fn forgotten_splits(&self, destination: &str) -> Result<Vec<i64>, StoreError> {
-        Ok(self.lane_history(destination)?.forgotten_splits())
-    }
-
-    /// The lane, generation and position that the destination has confirmed, for the current and earlier lane assignments.
-    pub fn confirmed(&self, destination: &str) -> Result<Vec<(u32, i64, Seq)>, StoreError> {
-        Ok(self.lane_history(destination)?.confirmed())
-    }
-
-    /// The generations of the lane assignments whose ledger rows are valid, including the current one.
-    pub fn splits_that_count(&self, destination: &str) -> Result<Vec<i64>, StoreError> {
-        Ok(self.lane_history(destination)?.splits_that_count())
-    }
-
-    fn lane_history(&self, destination: &str) -> Result<LaneHistory, StoreError> {
-        LaneHistory::read(&SqliteSnapshot::begin(&self.connection)?, destination)
-    }
-
-    /// The lowest cursor of a destination's lanes; `None` if the file does not know the destination.
-    pub fn acked(&self, destination: &str) -> Result<Option<Seq>, StoreError> {
-        acked(&self.connection, destination)
-    }
-
     /// The events after `after`: at most `max_events`, stopping once their weight reaches `max_bytes`. The first event
     /// is returned whatever its size. Empty if there are none.
     pub fn read_after(&mut self, after: Seq, max_events: usize, max_bytes: usize) -> Result<Arc<LogChunk>, StoreError> {
@@ -177,11 +146,6 @@ impl LogReader {
         }
         let (events, upto) = if read > 0 { (decoder.finish(), upto) } else { (chunk, upto.min(oldest.prev())) };
         Ok(self.with_source(LogChunk::with_gaps(events.events().to_vec(), upto)))
-    }
-
-    /// Forgets the events read so far, which no lane has received, so that [`LogReader::recognise`] no longer checks for them.
-    pub fn start_over(&mut self) {
-        self.newest = None;
     }
 
     /// Checks that this is still the log that was read before. Fails, once, if the file was overwritten with an older
@@ -256,7 +220,7 @@ impl LogReader {
     }
 
     /// The pending handover requests; usually none.
-    pub fn wishes(&self) -> Result<Vec<crate::lanes::HandoverRequest>, StoreError> {
+    pub fn wishes(&self) -> Result<Vec<litepost_store::lanes::HandoverRequest>, StoreError> {
         crate::lanes::wishes(&self.connection, None)
     }
 
@@ -283,11 +247,6 @@ impl LogReader {
         self.durable.sync_read(&self.connection)?;
         self.synced = newest;
         Ok(())
-    }
-
-    /// The journal mode of the file, in lower case.
-    pub fn journal_mode(&self) -> Result<String, StoreError> {
-        connection::journal_mode(&self.connection)
     }
 
     /// Random id of the outbox file.
@@ -324,13 +283,6 @@ pub fn newest(connection: &Connection) -> Result<Seq, StoreError> {
     connection
         .query_row("SELECT coalesce(max(seq), 0) FROM main.litepost_outbox", [], |row| row.get(0).map(Seq))
         .doing("reading the newest position")
-}
-
-/// Up to where every lane of a destination has settled everything.
-pub(crate) fn acked(connection: &Connection, destination: &str) -> Result<Option<Seq>, StoreError> {
-    let sql = "SELECT min(acked) FROM main.litepost_cursor WHERE destination = ?1";
-    let acked: Option<i64> = connection.value("reading a destination's position", sql, [destination])?;
-    Ok(acked.map(Seq))
 }
 
 /// The newest and the oldest position that are in the log.

@@ -9,8 +9,10 @@ use std::collections::BTreeSet;
 
 use litepost_core::pipeline::{BlockedGroup, BlockedState, DeadLetter, DeliveryCounters, Settlement};
 use litepost_core::{DeadReason, Millis, OrderingGroup, OrderingGroupKind, Seq};
+use litepost_store::LaneWrite as _;
 use litepost_store::browse::WaitReason;
 use litepost_store::dead::DeadFilter;
+use litepost_store::lanes::{LeaseClaim, LeaseResponse, RetentionPolicy, StartPosition};
 use litepost_store::operations::{AuditAttribution, OperationScope, Operator, RewindTo};
 use litepost_store::snapshot::{AsideRead as _, CursorRead as _, DeadRead as _};
 use litepost_store::status;
@@ -19,7 +21,7 @@ use rusqlite::trace::{TraceEvent, TraceEventCodes};
 
 use crate::connection::{AccessMode, ConnectionOptions};
 use crate::lanes::receipts::ReceiptPlan;
-use crate::lanes::{CheckpointMode, LaneStore, LeaseClaim, LeaseResponse, RetentionPolicy, StartPosition};
+use crate::lanes::{CheckpointMode, LaneStore};
 use crate::log::LogReader;
 use crate::log::scan::LogScanner;
 use crate::snapshot::SqliteSnapshot;
@@ -169,9 +171,7 @@ fn what_a_relay_runs_all_the_time_searches() {
             assert_eq!(reader.read_after(Seq(10), 20, 1 << 20).unwrap().events().len(), 20);
             assert_eq!(reader.fetch(&[Seq(5)]).unwrap().len(), 1);
             assert_eq!((reader.head().unwrap(), reader.tail().unwrap()), (Seq(2_000), Some(Seq(1))));
-            reader.tokens(D).unwrap();
-            reader.confirmed(D).unwrap();
-            reader.forgotten_splits(D).unwrap();
+            litepost_store::ledger::LaneHistory::read(&SqliteSnapshot::begin(reader.connection()).unwrap(), D).unwrap();
             deliver(&mut store);
             // The store runs this on another thread, where nothing is recorded.
             ReceiptPlan::read(&place.app, 0, Millis(3), 50).unwrap();

@@ -1,20 +1,10 @@
 //! Checks that a SQLite outbox is consistent. Read-only, and safe while the file is in use.
 
-use std::path::Path;
-
-pub use litepost_store::verify::{CounterKind, LedgerProblem, VerifyProblem, VerifyReport};
+use litepost_store::verify::VerifyReport;
 use rusqlite::Connection;
 
-use crate::SqliteStore;
 use crate::error::StoreError;
 use crate::snapshot::SqliteSnapshot;
-
-/// Checks the file at `path`. Outside WAL mode, SQLite first rolls back a transaction that a crash left unfinished.
-///
-/// A damaged file is a finding, not an error.
-pub fn verify_file(path: impl AsRef<Path>) -> Result<VerifyReport, StoreError> {
-    litepost_store::verify::verify(&SqliteStore::new(path.as_ref()))
-}
 
 /// Checks the file behind `connection`, which may be read-only. Does not set [`VerifyReport::copy`].
 pub fn verify(connection: &Connection) -> Result<VerifyReport, StoreError> {
@@ -28,8 +18,9 @@ mod tests {
 
     use super::*;
     use crate::connection::{self, AccessMode, ConnectionOptions};
-    use crate::lanes::{HolderInfo, LaneStore, LeaseClaim, LeaseResponse, StartPosition};
+    use crate::lanes::LaneStore;
     use crate::{NewEvent, enqueue, schema};
+    use litepost_store::lanes::{HolderInfo, LeaseClaim, LeaseResponse, StartPosition};
 
     /// Ten events, of which a destination has delivered seven and buried one.
     fn file() -> (tempfile::TempDir, Connection) {

@@ -10,12 +10,13 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use litepost::connection::{self, AccessMode};
-use litepost::lanes::{LaneStore, StartPosition};
+use litepost::lanes::LaneStore;
 use litepost::sqloutbox::{
     ChainBreak, ChainBreakKind, DrainLock, NamespaceRoute, NamespaceSurvey, SqloutboxBridge, SqloutboxSurvey, survey,
 };
 use litepost_core::TopicFilter;
 use litepost_relay::config::{self, LoadPurpose, OutboxFile};
+use litepost_store::lanes::StartPosition;
 use serde::Serialize;
 
 use crate::clock;

@@ -4,7 +4,6 @@
 
 use std::sync::Arc;
 
-use litepost::{LedgerProblem, VerifyProblem};
 use litepost_core::{DeliveryStop, Seq};
 use litepost_relay::config::{Destination, OutboxFile};
 use litepost_relay::remote::{self, RemoteLoss};
@@ -12,6 +11,7 @@ use litepost_relay::stores::OutboxLocation;
 use litepost_store::ledger::LaneHistory;
 use litepost_store::lineage::{self, OutboxLineage};
 use litepost_store::routing::undelivered;
+use litepost_store::verify::{LedgerProblem, VerifyProblem};
 
 use crate::failure::CommandError;
 use crate::output::harmless;

@@ -4,10 +4,11 @@
 //! that producers need not wait.
 
 use clap::Args;
-use litepost::lanes::{CheckpointMode, LaneStore, RetentionPolicy};
+use litepost::lanes::{CheckpointMode, LaneStore};
 use litepost_core::Millis;
 use litepost_relay::config::App;
 use litepost_relay::stores::OutboxLocation;
+use litepost_store::lanes::RetentionPolicy;
 use litepost_store::{LaneWrite, StoreError};
 use serde::Serialize;
 

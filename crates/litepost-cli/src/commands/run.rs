@@ -345,9 +345,9 @@ fn print_report(done: &RunReport, command: &RunCommand) -> Result<(), CommandErr
             let is_split = done.lanes.iter().any(|other| other.destination == lane.destination && other.lane > 0);
             let mut summary = line(lane, is_split);
             if let Some(file) = lane.file.as_ref().map(|file| file.to_string_lossy()) {
-                summary = format!("{}: {}", output::harmless(&file), crate::hints::for_outbox(&summary, &file));
+                summary = format!("{}: {}", output::harmless(&file), hints::for_outbox(&summary, &file));
             }
-            report::say(&crate::hints::complete(&summary));
+            report::say(&hints::complete(&summary));
         }
     }
     if done.drained_everything() { Ok(()) } else { Err(CommandError::Finding) }

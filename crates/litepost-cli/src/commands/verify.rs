@@ -9,11 +9,10 @@ use clap::Args;
 use litepost::connection::{self, AccessMode};
 use litepost::schema::{self, SchemaState};
 use litepost::sqloutbox::{ChainBreakKind, NamespaceSurvey, survey};
-use litepost::{VerifyProblem, VerifyReport};
 use litepost_relay::config::LoadPurpose;
 use litepost_relay::remote;
 use litepost_relay::stores::OutboxLocation;
-use litepost_store::verify::{LISTED_PROBLEMS_MAX, verify};
+use litepost_store::verify::{LISTED_PROBLEMS_MAX, VerifyProblem, VerifyReport, verify};
 use serde::Serialize;
 
 use super::lost::{self, RecheckOutcome};

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::process::{Child, ExitStatus};
 use std::time::Duration;
 
-use litepost::platform::process_name;
+use litepost_store::platform::process_name;
 use procfs_core::FromRead as _;
 use procfs_core::process::Stat;
 use rustix::process::{Pid, Signal, kill_process};

@@ -79,7 +79,7 @@ fn one_key_is_selected_by_name_or_by_its_first_event() {
     let project = recovery::shop(SLOW);
     litepost::lanes::LaneStore::open(project.path("shop.db"))
         .unwrap()
-        .register("shop.copy", 1, litepost::lanes::StartPosition::Earliest)
+        .register("shop.copy", 1, litepost_store::lanes::StartPosition::Earliest)
         .unwrap();
     write(&project, &[("a", 1), ("b", 2), ("c", 3)]);
     project.execute(

@@ -3,9 +3,9 @@
 //! Called by `resolve.rs`. The rule: a key may stand at table, target or app level and the nearest wins; what nobody
 //! says has the documented default. Invariant: this is the only place with defaults, and the reference prints them.
 
-use litepost::lanes::RetentionPolicy;
 use litepost_core::pipeline::OnDead;
 use litepost_core::{LaneAssignment, Ordering, RetryPolicy, TopicFilter};
+use litepost_store::lanes::RetentionPolicy;
 
 use super::keys::{ConfiguredValue, DeliveryKeys, RetryKeys};
 use super::problem::ConfigProblem;

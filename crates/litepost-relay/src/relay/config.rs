@@ -3,10 +3,10 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use litepost::lanes::{RetentionPolicy, StartPosition};
 use litepost_engine::DestinationConfig;
 use litepost_engine::settings::OnCopy;
 use litepost_replicate::changes::CaptureDeclaration;
+use litepost_store::lanes::{RetentionPolicy, StartPosition};
 
 use super::StoredSettings;
 use crate::recurring::RecurringEvent;

@@ -10,10 +10,10 @@ use std::time::SystemTime;
 use litepost::StoreError;
 use litepost::lanes::{CheckpointMode, CheckpointResult, LaneStore};
 use litepost_core::Millis;
+use litepost_engine::explain;
 
 use super::replaced::OpenFile;
 use crate::clock;
-use litepost_engine::explain;
 
 /// Frames that are worth it: fewer than the thousand at which a connection with SQLite's own settings does it inside its
 /// commit, however fast it writes between two looks.
@@ -140,9 +140,9 @@ impl WalCheckpointer {
 #[cfg(test)]
 mod tests {
     use litepost::connection::{self, AccessMode, ConnectionOptions};
-    use litepost::lanes::{LeaseClaim, LeaseResponse, StartPosition};
     use litepost::schema;
     use litepost_store::LaneWrite;
+    use litepost_store::lanes::{LeaseClaim, LeaseResponse, StartPosition};
 
     use super::*;
 

@@ -24,7 +24,7 @@ impl config::App {
     #[doc(hidden)]
     #[must_use]
     pub fn retain_unrouted_ms(&self) -> Option<i64> {
-        stored(self).keep_ms.unwrap_or(Some(litepost::aside::DEFAULT_RETAIN_UNROUTED_MS))
+        stored(self).keep_ms.unwrap_or(Some(litepost_store::routing::DEFAULT_RETAIN_UNROUTED_MS))
     }
 }
 

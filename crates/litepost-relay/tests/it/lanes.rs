@@ -4,11 +4,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use litepost::lanes::FormerAssignment;
 use litepost_core::pipeline::DeliveryOrder;
 use litepost_core::{Event, EventRef, Lane, LogChunk, Outcome, Seq, UnavailableKind};
 use litepost_relay::config::{Config, LoadPurpose};
 use litepost_relay::sink::{Batch, SinkContext};
+use litepost_store::lanes::FormerAssignment;
 use litepost_store::operations::RewindTo;
 use rusqlite::Connection;
 

@@ -3,13 +3,13 @@
 
 use std::sync::Arc;
 
-use litepost::lanes::FormerAssignment;
 use litepost_core::pipeline::DeliveryOrder;
 use litepost_core::{EventRef, Lane, LogChunk, Outcome, Seq, Unavailable, UnavailableKind};
 use litepost_relay::config::{Config, LoadPurpose};
 use litepost_relay::sink::ledger_rows;
 use litepost_relay::sink::{Batch, LedgerSelector, LogPeek, Sink, SinkContext, SinkFactory};
 use litepost_relay::sinks::ledger_ddl;
+use litepost_store::lanes::FormerAssignment;
 
 use crate::desk::Desk;
 use crate::lanes::{batch, context};

@@ -328,7 +328,7 @@ async fn a_lane_that_is_not_handed_over_is_taken_only_by_force_and_a_dead_operat
     assert!(forceful.pause("shop.audit", &OperationScope::Topic("x".into())).unwrap());
     assert!(desk.text("SELECT detail FROM litepost_audit").contains("\"taken_by_force\":1"));
     // An operator that crashed in the middle: its wish stays, for half a second of the relay's clock.
-    let holder = litepost::lanes::HolderInfo::current().to_json();
+    let holder = litepost_store::lanes::HolderInfo::current().to_json();
     desk.outbox.execute("INSERT INTO litepost_wanted VALUES ('shop.audit', 0, 'crashed', ?1, 500)", [holder]).unwrap();
     let begun = tokio::time::Instant::now();
     let relay = desk.start();

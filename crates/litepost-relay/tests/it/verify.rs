@@ -3,11 +3,12 @@
 use std::time::Duration;
 
 use litepost::connection::{self, AccessMode};
-use litepost::lanes::RetentionPolicy;
-use litepost::{LedgerProblem, NewEvent, VerifyProblem, enqueue, verify_file};
+use litepost::{NewEvent, SqliteStore, enqueue};
 use litepost_core::{Millis, Seq};
 use litepost_relay::config::{Config, LoadPurpose};
 use litepost_relay::remote;
+use litepost_store::lanes::RetentionPolicy;
+use litepost_store::verify::{LedgerProblem, VerifyProblem, verify as verify_store};
 use rusqlite::{Connection, TransactionBehavior};
 
 use crate::desk::Desk;
@@ -179,7 +180,8 @@ mod system {
         let (mut looks, mut receipts) = (0, 0);
         while !producer.is_finished() || looks < 20 {
             let path = path.clone();
-            let found = tokio::task::spawn_blocking(move || verify_file(path).unwrap()).await.unwrap();
+            let found =
+                tokio::task::spawn_blocking(move || verify_store(&SqliteStore::new(path)).unwrap()).await.unwrap();
             assert!(found.is_healthy(), "look {looks}: {:?}", found.problems);
             let config = Config::load(&desk.path("litepost.toml"), LoadPurpose::Deliver).unwrap();
             assert_eq!(remote::compare(&config.files()[0]).await.unwrap(), [], "look {looks}");

@@ -2,11 +2,12 @@
 
 mod debezium;
 
-use litepost::lanes::{LaneStore, RetentionPolicy, StartPosition};
+use litepost::lanes::LaneStore;
 use litepost::limits::{self, ByteLimit};
 use litepost::log::LogReader;
 use litepost_core::{Event, Millis, Seq};
 use litepost_replicate::changes::{self, CaptureDeclaration, DeclaredTable, SchemaFollower};
+use litepost_store::lanes::{RetentionPolicy, StartPosition};
 use rusqlite::Connection;
 use serde_json::{Value, json};
 

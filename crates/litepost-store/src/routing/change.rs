@@ -305,33 +305,6 @@ fn write_steps<'a>(changes: &'a [PlannedLaneChange<'_>]) -> impl Iterator<Item =
     stop_other_lanes.into_iter().chain(queue_events).chain([switch_filters]).chain(delete_emptied_keys)
 }
 
-/// Whether [`set_routing`] would answer [`FilterChangeOutcome::NeedsLedger`]. Stores the first filter of the lanes that have none.
-pub fn needs_ledger(
-    store: &dyn StoredState,
-    lease: &Lease,
-    configs: &[ConfiguredDestination],
-) -> Result<bool, StoreError> {
-    let tx = store.begin_write(DOING)?;
-    let initial_routes = first::initial_routes(store, &RoutingHistory::load(store)?, configs)?;
-    first::save_initial_routes(store, &initial_routes)?;
-
-    let history = RoutingHistory::load(store)?;
-    let is_leased = |lane: &LanePosition| *lane.destination == *lease.destination && lane.lane == lease.lane;
-    let leased_lane = configured_lanes(&history, configs).find(|member| is_leased(member.lane));
-    let needs_ledger = match leased_lane {
-        Some(lane) if lane.changes_filter() || lane.route.is_changing() => lane.needs_ledger(store)?,
-        _ => false,
-    };
-    tx.commit().map(|()| needs_ledger)
-}
-
-/// The destinations that have a lane with an unfinished change.
-pub fn unfinished(store: &dyn StoredState) -> Result<Vec<String>, StoreError> {
-    let history = RoutingHistory::load(store)?;
-    let changing_routes = history.routes_in_force().filter(|route| route.is_changing());
-    Ok(changing_routes.map(|route| route.destination().to_owned()).collect())
-}
-
 /// A change of a destination's filter that is not in effect yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum FilterChange {

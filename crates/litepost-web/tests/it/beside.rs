@@ -32,7 +32,7 @@ pub(crate) fn outbox(folder: &Path) -> PathBuf {
         outbox.enqueue(&NewEvent::new("orders", payload).key(format!("k{number}")).kind("OrderCreated")).unwrap();
     }
     let mut store = litepost::lanes::LaneStore::open(&path).unwrap();
-    store.register("shop.hook", 1, litepost::lanes::StartPosition::Earliest).unwrap();
+    store.register("shop.hook", 1, litepost_store::lanes::StartPosition::Earliest).unwrap();
     let raw = rusqlite::Connection::open(&path).unwrap();
     raw.execute(
         "INSERT INTO litepost_dead (destination, lane, reason, attempts, error, dead_at, seq, id, topic, type, payload, created_at)

@@ -9,7 +9,6 @@ use litepost_store::meta;
 use litepost_store::{Snapshot as _, lineage, routing};
 
 use super::SqliteTx;
-use crate::aside;
 use crate::error::StoreError;
 use crate::incarnation::{self, CopyStatus, mark_of};
 

@@ -16,8 +16,8 @@ use crate::error::{ErrorContext as _, StoreError};
 
 const DOING: &str = "setting events aside";
 
-/// The last position of `first..=last` that blocked ordering groups allow pruning to reach.
-pub(crate) fn prunable_upto(connection: &Connection, first: i64, last: i64) -> Result<i64, StoreError> {
+/// The last position up to `last` that blocked ordering groups allow pruning to reach.
+pub(crate) fn prunable_upto(connection: &Connection, last: i64) -> Result<i64, StoreError> {
     let Some(first_blocked) = first_blocked_seq(connection)? else { return Ok(last) };
 
     // Pruning past a gap would make lost events of a blocked group look like pruned ones. So each position must be in

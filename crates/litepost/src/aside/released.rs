@@ -2,13 +2,13 @@
 
 use litepost_core::pipeline::Settlement;
 use litepost_store::StoredState as _;
+use litepost_store::lanes::Lease;
 use litepost_store::meta;
 use litepost_store::retention::{self};
 use rusqlite::{Connection, params};
 
 use super::{DOING, SqliteState};
 use crate::error::{ErrorContext as _, StoreError};
-use crate::lanes::Lease;
 
 /// Records each blocked ordering group whose first event this settlement settles, so that pruning keeps the group's
 /// events for the retention time. Must run before the settlement changes `litepost_blocked`.

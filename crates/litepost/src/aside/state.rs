@@ -7,6 +7,7 @@ use litepost_core::pipeline::{BlockedGroup, LaneState};
 use litepost_core::{Event, Millis, OrderingGroup, Seq, SeqRanges};
 use litepost_store::StoredState;
 use litepost_store::health::ReachedLimit;
+use litepost_store::lanes::CursorRow;
 use litepost_store::operations::AuditAttribution;
 use litepost_store::routing::{EnvelopeVisitor, EventEnvelope, LanePosition, StateTransaction};
 use litepost_store::snapshot::DeadRead;
@@ -16,7 +17,7 @@ use serde_json::Value as Json;
 use super::{ALL_EVENTS, DOING, lossy_text};
 use crate::cached::CachedStatements as _;
 use crate::error::{ErrorContext as _, StoreError};
-use crate::lanes::{self, CursorRow};
+use crate::lanes::{self};
 use crate::snapshot::SqliteSnapshot;
 
 const WRITING: &str = "applying a routing change";

@@ -3,75 +3,18 @@
 //! Called by the relay's store thread and by `litepost prune`. Invariant: no step takes the write lock unless a read has
 //! shown that there is something to write.
 
-use litepost_core::{AppliedEvents, Millis};
-use litepost_store::LaneWrite;
-use litepost_store::lanes::DestinationFilter;
-use litepost_store::routing::{self, ConfiguredDestination, FilterChangeOutcome, UnroutedCheckpoint};
+use litepost_core::Millis;
+use litepost_store::lanes::AsideCleanupReport;
+use litepost_store::routing::{self, UnroutedCheckpoint};
 
-use super::{AsideCleanupReport, LaneStore, Lease, StartPosition};
-use crate::aside::{self, SqliteState, keep};
+use super::LaneStore;
+use crate::aside::{SqliteState, keep};
 use crate::error::{ErrorContext as _, StoreError};
 
 /// Events that are set aside and inspected in one step.
 const MAX_EVENTS_PER_STEP: u32 = 500;
 
 impl LaneStore {
-    /// Stores the event filter of a lane that was just acquired; call it before [`LaneStore::load`]. `configured` has
-    /// the filters of the configured destinations. A lane without a stored filter counts as taking every event.
-    ///
-    /// If the filter has changed, this recounts the lane's blocked keys, queues the older events that the lane now
-    /// takes, and returns their number. They include the pending events of destinations that `configured` does not
-    /// name, and of topics that have moved.
-    ///
-    /// If a topic moves to or from a lane that is leased, or whose ledger has yet to be read, this fails until it has
-    /// been called for that lane too.
-    pub fn set_routing(
-        &mut self,
-        lease: &Lease,
-        filter: &DestinationFilter,
-        configured: &[DestinationFilter],
-        start: StartPosition,
-        now_wall: Millis,
-    ) -> Result<usize, StoreError> {
-        let destinations = ConfiguredDestination::list(filter, start, configured);
-        // The caller reads the ledger beforehand, and passes it to `record_applied`.
-        let ledger_is_read = true;
-        match routing::set_routing(&self.connection, lease, &destinations, ledger_is_read, now_wall)? {
-            FilterChangeOutcome::Applied(queued_events) => Ok(queued_events),
-            FilterChangeOutcome::Waiting { reason, .. } => {
-                Err(StoreError::Refused { message: reason, way_out: "try again later" })
-            }
-            FilterChangeOutcome::NeedsLedger | FilterChangeOutcome::LeaseLost => Ok(0),
-        }
-    }
-
-    /// Whether a lane gets another filter or unrouted events while its destination may have applied more than the file
-    /// records. If so, pass its ledger's state to [`LaneStore::record_applied`] before calling [`LaneStore::set_routing`].
-    pub fn changes_filter(
-        &mut self,
-        lease: &Lease,
-        filter: &DestinationFilter,
-        configured: &[DestinationFilter],
-    ) -> Result<bool, StoreError> {
-        let destinations = ConfiguredDestination::list(filter, StartPosition::Earliest, configured);
-        routing::needs_ledger(&self.connection, lease, &destinations)
-    }
-
-    /// The destinations for which [`LaneStore::set_routing`] has a change to finish, even if their filter stays the same.
-    pub fn ready_to_queue(&mut self, _now_wall: Millis) -> Result<Vec<String>, StoreError> {
-        routing::unfinished(&self.connection)
-    }
-
-    /// Settles the events that the destination has applied under its stored filter, and that the lane's cursor lacks.
-    pub fn record_applied(
-        &mut self,
-        lease: &Lease,
-        _filter: &DestinationFilter,
-        applied: &AppliedEvents,
-    ) -> Result<(), StoreError> {
-        LaneWrite::record_applied(self, lease, applied)
-    }
-
     /// Sets how long unrouted events are kept, in milliseconds: 0 drops them, `None` keeps them for ever. Stored in the file.
     pub fn set_retain_unrouted(&mut self, keep_ms: Option<i64>) -> Result<(), StoreError> {
         routing::set_retention(&self.connection, keep_ms)

@@ -4,14 +4,15 @@ use std::sync::Arc;
 
 use litepost_core::pipeline::{BlockedGroup, ScheduledRows, Settlement};
 use litepost_core::{EventRef, LaneAssignment, LogChunk, Millis, Seq};
+use litepost_store::lanes::{
+    AsideCleanupReport, HandoverRequest, Lease, LeaseClaim, LeaseHeartbeat, LeaseResponse, PruneReport,
+    RetentionPolicy, SettlementOutcome, StartPosition,
+};
 use litepost_store::lease::LaneHolder;
 use litepost_store::receipts::{PruneBudget, ReceiptWriteReport};
 use litepost_store::{LaneWrite, LoadedLane, LogRead, StoreError, StoredState};
 
-use super::{
-    AsideCleanupReport, HandoverRequest, LaneStore, Lease, LeaseClaim, LeaseHeartbeat, LeaseResponse, PruneReport,
-    RetentionPolicy, SettlementOutcome, StartPosition,
-};
+use super::LaneStore;
 use crate::cached::CachedStatements as _;
 use crate::error::ErrorContext as _;
 use crate::log::LogReader;

@@ -5,12 +5,12 @@
 use std::sync::Arc;
 
 use litepost_core::{LaneAssignment, Millis, Seq};
-use litepost_store::lanes::DestinationFilter;
+use litepost_store::lanes::{DestinationFilter, LaneDemand};
 use litepost_store::meta;
 use litepost_store::routing::{self, LanePosition};
 use rusqlite::params;
 
-use super::{LaneDemand, LaneStore};
+use super::LaneStore;
 use crate::cached::CachedStatements as _;
 use crate::error::{ErrorContext as _, StoreError};
 use crate::log;

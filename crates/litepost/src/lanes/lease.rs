@@ -18,13 +18,14 @@
 
 use std::sync::Arc;
 
+use litepost_store::lanes::{HandoverRequest, Lease, LeaseClaim, LeaseHeartbeat, LeaseResponse};
 pub(super) use litepost_store::lease::WrittenHeartbeats;
 use litepost_store::lease::{LaneHolder, LeaseRequester, LeaseRow, may_request};
 use litepost_store::meta;
 use rusqlite::{Connection, params};
 
+use super::LaneStore;
 use super::register::split_of;
-use super::{HandoverRequest, LaneStore, Lease, LeaseClaim, LeaseHeartbeat, LeaseResponse};
 use crate::cached::CachedStatements as _;
 use crate::clock;
 use crate::error::{ErrorContext as _, StoreError};
@@ -42,7 +43,7 @@ pub(crate) fn record_idle(tx: &Connection) -> Result<(), StoreError> {
 impl LaneStore {
     /// Requests a lane's lease. It is granted if the lane is free, or if its row still has exactly the heartbeat
     /// `observed`. The caller must have seen that heartbeat unchanged for its `lease_ms` on its own monotonic clock, or
-    /// know that the holder is gone (see [`super::holder_is_gone`]).
+    /// know that the holder is gone (see [`litepost_store::lanes::holder_is_gone`]).
     pub fn acquire(
         &mut self,
         destination: &str,

@@ -10,7 +10,6 @@ mod batch_size;
 pub(crate) mod blocked;
 mod delivery;
 mod demand;
-mod earlier;
 mod lease;
 mod prune;
 pub(crate) mod receipts;
@@ -28,11 +27,7 @@ use std::path::Path;
 use std::time::Instant;
 
 pub(crate) use self::prune::has_replica;
-pub use litepost_core::LaneAssignment;
-pub use litepost_store::lanes::{
-    AsideCleanupReport, CursorRow, FormerAssignment, HandoverRequest, HolderInfo, LaneDemand, Lease, LeaseClaim,
-    LeaseHeartbeat, LeaseResponse, PruneReport, RetentionPolicy, SettlementOutcome, StartPosition, holder_is_gone,
-};
+use litepost_core::LaneAssignment;
 use rusqlite::Connection;
 
 use crate::aside::SqliteState;
@@ -42,11 +37,9 @@ use crate::error::{ErrorContext as _, StoreError};
 use crate::schema;
 use crate::sqloutbox::{BridgeStepReport, SqloutboxBridge};
 
-pub use earlier::{DependentEvent, may_wait_for_earlier};
 pub(crate) use lease::{record_idle, wishes};
 pub use prune::{CheckpointMode, CheckpointResult};
-pub use register::load;
-pub(crate) use register::{decisions, former, split, split_of};
+pub(crate) use register::{decisions, former, load, split, split_of};
 pub(crate) use settle::{block, forget_line};
 pub use vacuum::VacuumReport;
 

@@ -7,11 +7,12 @@
 use std::collections::BTreeMap;
 
 use litepost_core::{Millis, Seq};
+use litepost_store::lanes::{PruneReport, RetentionPolicy};
 use litepost_store::{retention, routing};
 use rusqlite::{Row, Transaction, TransactionBehavior, params};
 
 use super::batch_size::{PruneBatchSize, ROWS_MAX};
-use super::{LaneStore, PruneReport, RetentionPolicy, sweep, tally};
+use super::{LaneStore, sweep, tally};
 use crate::aside::{self, SqliteState};
 use crate::cached::CachedStatements as _;
 use crate::clock;
@@ -165,7 +166,7 @@ impl Pruner<'_> {
             return Ok(Some(PruneReport::default()));
         }
         let Some((first, bound)) = allowed(&tx, keep)? else { return Ok(Some(PruneReport::default())) };
-        let last = aside::keep::prunable_upto(&tx, first, found_last.min(bound).min(checked.upto.0))?;
+        let last = aside::keep::prunable_upto(&tx, found_last.min(bound).min(checked.upto.0))?;
         if last < first {
             return Ok((first <= found_last).then(PruneReport::default));
         }
@@ -347,7 +348,7 @@ fn prunable(
 ) -> Result<Option<PrunableRange>, StoreError> {
     let Some((first, bound)) = allowed(tx, keep)? else { return Ok(None) };
     let mut last =
-        aside::keep::prunable_upto(tx, first, bound.min(expired.0).min(first.saturating_add(i64::from(limit)) - 1))?;
+        aside::keep::prunable_upto(tx, bound.min(expired.0).min(first.saturating_add(i64::from(limit)) - 1))?;
     let (mut topics, mut bytes) = (BTreeMap::<Vec<u8>, i64>::new(), 0_i64);
     let mut scan = || -> rusqlite::Result<()> {
         let mut statement = tx.prepare_cached(CANDIDATES)?;

@@ -1,15 +1,16 @@
 //! Registers destinations and loads the durable state of a lane.
 
 use litepost_core::pipeline::{DeliveryCounters, LaneState, OperatorDecisions};
-use litepost_core::{Lane, Millis, Ordering, Seq, SeqRanges, TopicFilter};
+use litepost_core::{Lane, LaneAssignment, Millis, Ordering, Seq, SeqRanges, TopicFilter};
 use litepost_store::LoadedLane;
 use litepost_store::StoredState as _;
+use litepost_store::lanes::{CursorRow, FormerAssignment, LeaseHeartbeat, StartPosition};
 use litepost_store::lease::{check_lanes, must_be};
 use litepost_store::routing::check_ledger_change;
 use rusqlite::{Connection, Row, params};
 
+use super::LaneStore;
 use super::blocked::{self, settled_by_all};
-use super::{CursorRow, FormerAssignment, LaneAssignment, LaneStore, LeaseHeartbeat, StartPosition};
 use crate::cached::CachedStatements as _;
 use crate::clock;
 use crate::error::{ErrorContext as _, StoreError};
@@ -140,16 +141,14 @@ impl LaneStore {
         .doing(doing)?;
         tx.commit().doing(doing)
     }
-
-    /// The durable state of a lane, in one snapshot.
-    pub fn load(&self, destination: &str, lane: u32) -> Result<(LaneState, CursorRow), StoreError> {
-        let snapshot = self.connection.unchecked_transaction().doing("loading a lane")?;
-        load(&snapshot, destination, lane)
-    }
 }
 
-/// As [`LaneStore::load`], through any connection; in one snapshot when a transaction is open.
-pub fn load(connection: &Connection, destination: &str, lane: u32) -> Result<(LaneState, CursorRow), StoreError> {
+/// The durable state of a lane; in one snapshot when a transaction is open.
+pub(crate) fn load(
+    connection: &Connection,
+    destination: &str,
+    lane: u32,
+) -> Result<(LaneState, CursorRow), StoreError> {
     load_until(connection, destination, lane, None).map(|loaded| (loaded.state, loaded.row))
 }
 

@@ -6,10 +6,11 @@
 
 use litepost_core::pipeline::{BlockedGroup, DeadLetter, Settlement};
 use litepost_core::{DeadReason, Millis, OrderingGroup, Seq};
+use litepost_store::lanes::{Lease, SettlementOutcome};
 use rusqlite::{Connection, Transaction, params};
 
 use super::lease::WrittenHeartbeats;
-use super::{LaneStore, Lease, SettlementOutcome, tally};
+use super::{LaneStore, tally};
 use crate::aside::{ALL_EVENTS, released};
 use crate::cached::CachedStatements as _;
 use crate::error::{ErrorContext as _, StoreError};
@@ -176,7 +177,7 @@ fn move_cursor(
     let sql = format!(
         "SELECT acked FROM main.litepost_cursor WHERE destination = ?1 AND lane = ?2 AND token = ?3 AND owner = ?4 \
              AND beat BETWEEN ?5 AND ?6 \
-             AND (?7 IS NULL OR EXISTS (SELECT 1 FROM {events} WHERE seq = ?7 AND id = ?8))",
+             AND (?7 IS NULL OR EXISTS (SELECT 1 FROM {ALL_EVENTS} WHERE seq = ?7 AND id = ?8))",
     );
     let whose = params![&*lease.destination, lease.lane, lease.token, &*lease.owner, from, to, seen_at, seen];
     match tx.row(DOING, &sql, whose, |row| row.get(0))? {

@@ -21,8 +21,6 @@ pub(crate) use files::{
     copy_group, copy_owner, create_private, downgrade_lock, file_mark, inherit_owner, make_writable, open_unless_link,
     share_like, shared_access, sync_file, try_lock_shared,
 };
-#[cfg(unix)]
-pub use litepost_store::platform::process_name;
 pub use locks::{HeldLock, held_locks};
 
 /// Identifies a file among those that exist now.

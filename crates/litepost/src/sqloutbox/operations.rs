@@ -14,7 +14,6 @@ use crate::admin::audit;
 use crate::cached::CachedStatements as _;
 use crate::error::{ErrorContext as _, StoreError};
 use crate::schema::{self, SchemaState};
-use litepost_store::operations::AuditAttribution;
 
 /// As sqloutbox writes times.
 const NOW: &str = "strftime('%Y-%m-%dT%H:%M:%f+00:00', 'now')";

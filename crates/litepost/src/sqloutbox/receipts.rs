@@ -5,13 +5,13 @@
 //! lines that a waiting row needs to show that nothing is missing before it stay, and so do those that tell of no delivery.
 
 use litepost_core::Seq;
+use litepost_store::verify::VerifyProblem;
 use rusqlite::{Connection, params};
 use serde::Serialize;
 
 use super::layout::SqloutboxTables;
 use crate::cached::CachedStatements as _;
 use crate::error::{ErrorContext as _, StoreError};
-use crate::verify::VerifyProblem;
 
 const DOING: &str = "importing sqloutbox receipts";
 

@@ -6,9 +6,11 @@ use std::path::Path;
 use std::sync::LazyLock;
 
 use litepost::connection::{self, AccessMode};
-use litepost::lanes::{LaneStore, LeaseClaim, RetentionPolicy, StartPosition};
+use litepost::lanes::LaneStore;
 use litepost::log::LogReader;
 use litepost_core::{Millis, Seq};
+use litepost_store::LaneWrite as _;
+use litepost_store::lanes::{LeaseClaim, RetentionPolicy, StartPosition};
 
 use crate::support::{file, open};
 

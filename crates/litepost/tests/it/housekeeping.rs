@@ -1,8 +1,9 @@
 //! Pruning and the WAL as somebody else sees them: other people's triggers fire, nobody waits for what is not worth it.
 
-use litepost::lanes::{CheckpointMode, LaneStore, LeaseClaim, LeaseResponse, RetentionPolicy, StartPosition};
+use litepost::lanes::{CheckpointMode, LaneStore};
 use litepost_core::pipeline::{DeliveryCounters, Settlement};
 use litepost_core::{Millis, Seq};
+use litepost_store::lanes::{LeaseClaim, LeaseResponse, RetentionPolicy, StartPosition};
 
 use crate::support::{File, count, file, file_with, fill, open};
 

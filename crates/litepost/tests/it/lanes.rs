@@ -1,10 +1,10 @@
 //! Leases and pruning, as far as they depend on SQLite. The rest is in the conformance suite.
 
-use litepost::lanes::{
-    CheckpointMode, LaneStore, Lease, LeaseClaim, LeaseResponse, RetentionPolicy, SettlementOutcome, StartPosition,
-};
+use litepost::lanes::{CheckpointMode, LaneStore};
 use litepost_core::pipeline::{DeliveryCounters, Settlement};
 use litepost_core::{Millis, Seq};
+use litepost_store::LaneWrite as _;
+use litepost_store::lanes::{Lease, LeaseClaim, LeaseResponse, RetentionPolicy, SettlementOutcome, StartPosition};
 
 use crate::support::{File, count, file, fill, open, write_over};
 

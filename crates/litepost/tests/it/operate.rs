@@ -4,10 +4,11 @@ use std::time::Duration;
 
 use litepost::SqliteStore;
 use litepost::StoreError;
-use litepost::lanes::{LaneAssignment, LaneStore, Lease, LeaseClaim, LeaseResponse, StartPosition};
+use litepost::lanes::LaneStore;
 use litepost_core::pipeline::{BlockedGroup, BlockedState, DeadLetter, DeliveryCounters, Settlement};
-use litepost_core::{DeadReason, Millis, OrderingGroup, OrderingGroupKind, Seq, SeqRanges};
+use litepost_core::{DeadReason, LaneAssignment, Millis, OrderingGroup, OrderingGroupKind, Seq, SeqRanges};
 use litepost_store::dead::DeadFilter;
+use litepost_store::lanes::{Lease, LeaseClaim, LeaseResponse, StartPosition};
 use litepost_store::operations::{AuditAttribution, CursorMove, NewBody, Operator};
 use rusqlite::Connection;
 

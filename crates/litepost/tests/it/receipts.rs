@@ -1,11 +1,13 @@
 //! Receipts: what is written of lanes that stand at different places, of what comes late, and of nothing at all.
 
-use litepost::lanes::{LaneStore, Lease, LeaseClaim, LeaseResponse, RetentionPolicy, StartPosition};
-use litepost::{VerifyProblem, verify};
+use litepost::lanes::LaneStore;
+use litepost::verify;
 use litepost_core::pipeline::{DeliveryCounters, Settlement};
 use litepost_core::{Millis, Seq};
 use litepost_store::LaneWrite;
+use litepost_store::lanes::{Lease, LeaseClaim, LeaseResponse, RetentionPolicy, StartPosition};
 use litepost_store::receipts::{PruneBudget, PrunedBatches, ReceiptWriteReport};
+use litepost_store::verify::VerifyProblem;
 use rusqlite::Connection;
 
 use crate::support::{file, fill, open};

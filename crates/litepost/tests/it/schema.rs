@@ -305,7 +305,7 @@ fn the_applications_pragmas_stay_as_they_are() {
                 assert!(before.contains(&format!("page_size Integer({page})")), "{before:?}");
                 fill(&file.path, 20);
                 let mut store = litepost::lanes::LaneStore::open(&file.path).unwrap();
-                store.register("a.b", 1, litepost::lanes::StartPosition::Earliest).unwrap();
+                store.register("a.b", 1, litepost_store::lanes::StartPosition::Earliest).unwrap();
                 let mut log = litepost::log::LogReader::open(&file.path).unwrap();
                 log.make_durable().unwrap();
                 let chunk = log.read_after(litepost_core::Seq::ZERO, 100, usize::MAX).unwrap();
@@ -325,7 +325,7 @@ fn status_looks_without_touching() {
     let file = file_with("PRAGMA journal_mode = DELETE");
     fill(&file.path, 5);
     let mut store = litepost::lanes::LaneStore::open(&file.path).unwrap();
-    store.register("shop.audit", 2, litepost::lanes::StartPosition::Earliest).unwrap();
+    store.register("shop.audit", 2, litepost_store::lanes::StartPosition::Earliest).unwrap();
     drop(store);
     let before = std::fs::read(&file.path).unwrap();
     let at: i64 = open(&file.path).query_row("SELECT created_at FROM litepost_outbox", [], |r| r.get(0)).unwrap();

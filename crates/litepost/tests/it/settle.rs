@@ -1,8 +1,9 @@
 //! When a settlement is synced. What it writes is in the conformance suite.
 
-use litepost::lanes::{LaneStore, Lease, LeaseClaim, LeaseResponse, SettlementOutcome, StartPosition};
+use litepost::lanes::LaneStore;
 use litepost_core::pipeline::Settlement;
 use litepost_core::{Millis, Seq};
+use litepost_store::lanes::{Lease, LeaseClaim, LeaseResponse, SettlementOutcome, StartPosition};
 use rusqlite::Connection;
 
 use crate::support::{File, file, fill, open};

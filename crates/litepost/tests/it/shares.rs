@@ -1,8 +1,9 @@
 //! What relays ask each other for, and what registering a destination leaves alone.
 
-use litepost::lanes::{LaneStore, Lease, LeaseClaim, LeaseHeartbeat, LeaseResponse, StartPosition};
+use litepost::lanes::LaneStore;
 use litepost_core::Seq;
 use litepost_core::pipeline::Settlement;
+use litepost_store::lanes::{Lease, LeaseClaim, LeaseHeartbeat, LeaseResponse, StartPosition};
 
 use crate::support::{file, fill, open};
 

@@ -5,9 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use litepost::SqliteStore;
 use litepost::StoreError;
-use litepost::lanes::{LaneAssignment, LaneStore, LeaseClaim, LeaseResponse, StartPosition};
+use litepost::lanes::LaneStore;
 use litepost_core::pipeline::{BlockedGroup, BlockedState, Settlement};
-use litepost_core::{Event, Millis, Ordering, OrderingGroup, OrderingGroupKind, Seq, TopicFilter};
+use litepost_core::{Event, LaneAssignment, Millis, Ordering, OrderingGroup, OrderingGroupKind, Seq, TopicFilter};
+use litepost_store::LaneWrite as _;
+use litepost_store::lanes::{LeaseClaim, LeaseResponse, StartPosition};
 use litepost_store::operations::{AuditAttribution, Operator};
 use proptest::prelude::*;
 

@@ -307,7 +307,7 @@ fn a_clock_that_jumps_reorders_nothing_and_writes_no_duplicate() {
     assert_eq!(chunk.events().iter().map(|event| event.seq.0).collect::<Vec<_>>(), (1..11).collect::<Vec<_>>());
     assert!(chunk.events().iter().all(|event| event.defect.is_none()));
     let mut store = litepost::lanes::LaneStore::open(&file.path).unwrap();
-    store.register("shop.audit", 1, litepost::lanes::StartPosition::Earliest).unwrap();
+    store.register("shop.audit", 1, litepost_store::lanes::StartPosition::Earliest).unwrap();
     for at in [now, now - 400 * DAY, i64::MIN, i64::MAX] {
         let status = crate::support::read_status(&file.path, litepost_core::Millis(at)).unwrap();
         let age = status.destinations[0].oldest_age_ms;

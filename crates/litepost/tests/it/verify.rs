@@ -2,10 +2,12 @@
 
 use std::io::{Seek as _, SeekFrom, Write as _};
 
-use litepost::lanes::{LaneStore, Lease, LeaseClaim, LeaseResponse, StartPosition};
-use litepost::{VerifyProblem, verify, verify_file};
+use litepost::lanes::LaneStore;
+use litepost::{SqliteStore, verify};
 use litepost_core::pipeline::{BlockedGroup, BlockedState, DeadLetter, DeliveryCounters, Settlement};
 use litepost_core::{DeadReason, Millis, OrderingGroup, OrderingGroupKind, Seq};
+use litepost_store::lanes::{Lease, LeaseClaim, LeaseResponse, StartPosition};
+use litepost_store::verify::{VerifyProblem, verify as verify_store};
 use rusqlite::Connection;
 
 use crate::support::{File, file, fill, open};
@@ -77,7 +79,7 @@ fn damaged(sql: &str) -> Vec<VerifyProblem> {
     for (_, text) in &guards {
         app.execute_batch(text).unwrap();
     }
-    verify_file(&file.path).unwrap().problems
+    verify_store(&SqliteStore::new(&file.path)).unwrap().problems
 }
 
 fn told(sql: &str) -> Vec<String> {
@@ -89,7 +91,7 @@ fn told(sql: &str) -> Vec<String> {
 #[test]
 fn a_file_in_use_is_healthy() {
     let file = used();
-    let found = verify_file(&file.path).unwrap();
+    let found = verify_store(&SqliteStore::new(&file.path)).unwrap();
     assert_eq!((found.problems, found.receipts, found.events, found.lanes), (vec![], 1, 2_000, 1));
 }
 
@@ -211,11 +213,11 @@ fn a_guard_that_is_gone_or_weakened_is_named() {
     let file = used();
     let app = open(&file.path);
     app.execute_batch("DROP TRIGGER litepost_outbox_update").unwrap();
-    let found = verify_file(&file.path).unwrap().problems;
+    let found = verify_store(&SqliteStore::new(&file.path)).unwrap().problems;
     assert_eq!(found, [VerifyProblem::SchemaMissing { object: "litepost_outbox_update".into() }]);
     app.execute_batch("CREATE TRIGGER litepost_outbox_update BEFORE UPDATE ON litepost_outbox BEGIN SELECT 1; END")
         .unwrap();
-    let found = verify_file(&file.path).unwrap().problems;
+    let found = verify_store(&SqliteStore::new(&file.path)).unwrap().problems;
     assert_eq!(found, [VerifyProblem::GuardDiffers { object: "litepost_outbox_update".into() }]);
 }
 
@@ -233,16 +235,16 @@ fn a_damaged_page_and_a_truncated_file_never_pass() {
         disk.seek(SeekFrom::Start(page as u64 * 4096 + if page == 0 { 100 } else { 0 })).unwrap();
         disk.write_all(&[0xa5; 64]).unwrap();
         drop(disk);
-        let found = verify_file(&file.path);
+        let found = verify_store(&SqliteStore::new(&file.path));
         assert!(found.is_err() || !found.unwrap().is_healthy(), "page {} of {pages}", page + 1);
     }
     for kept in [pages / 4, pages / 2, pages - 1] {
         std::fs::write(&file.path, &bytes[..kept * 4096]).unwrap();
-        let found = verify_file(&file.path).unwrap();
+        let found = verify_store(&SqliteStore::new(&file.path)).unwrap();
         assert!(matches!(found.problems[0], VerifyProblem::Damaged { .. }), "{kept} of {pages}: {:?}", found.problems);
     }
     std::fs::write(&file.path, &bytes).unwrap();
-    assert!(verify_file(&file.path).unwrap().is_healthy(), "the whole file is healthy");
+    assert!(verify_store(&SqliteStore::new(&file.path)).unwrap().is_healthy(), "the whole file is healthy");
 }
 
 #[test]

@@ -1,14 +1,13 @@
 //! Versions of aggregates: assigned or checked by the INSERT, and taken once for good.
 
 use litepost::SqliteStore;
-use litepost::lanes::{LaneStore, LeaseClaim, LeaseResponse, RetentionPolicy, StartPosition};
-use litepost::{
-    Durability, EnqueueError, Enqueued, GroupWriter, NewEvent, Outbox, VerifyProblem, enqueue, enqueue_many,
-    verify_file,
-};
+use litepost::lanes::LaneStore;
+use litepost::{Durability, EnqueueError, Enqueued, GroupWriter, NewEvent, Outbox, enqueue, enqueue_many};
 use litepost_core::pipeline::{DeadLetter, DeliveryCounters, Settlement};
 use litepost_core::{DeadReason, Millis, Seq};
+use litepost_store::lanes::{LeaseClaim, LeaseResponse, RetentionPolicy, StartPosition};
 use litepost_store::operations::{AuditAttribution, Operator};
+use litepost_store::verify::{VerifyProblem, verify as verify_store};
 use rusqlite::{Connection, TransactionBehavior, params};
 
 use crate::support::{File, file, open};
@@ -86,7 +85,7 @@ fn the_next_version_is_assigned_for_each_topic_and_key() {
         )
         .unwrap();
     assert_eq!(plain, 13, "plain SQL counts with the others");
-    assert!(verify_file(&file.path).unwrap().is_healthy());
+    assert!(verify_store(&SqliteStore::new(&file.path)).unwrap().is_healthy());
 }
 
 #[test]
@@ -104,7 +103,7 @@ fn a_version_stays_taken_when_its_event_is_pruned() {
     }
     assert_eq!((assigned(&mut app, &next("a")), assigned(&mut app, &next("b"))), (3, 2));
     assert_eq!(assigned(&mut app, &next("c")), 1);
-    assert!(verify_file(&file.path).unwrap().is_healthy());
+    assert!(verify_store(&SqliteStore::new(&file.path)).unwrap().is_healthy());
 }
 
 #[test]
@@ -215,7 +214,7 @@ fn numbers_that_are_no_versions_are_refused_by_name() {
         (assigned(&mut app, &next(&key)), assigned(&mut app, &next("")), assigned(&mut app, &next("\0"))),
         (2, 2, 2)
     );
-    assert!(verify_file(&file.path).unwrap().is_healthy());
+    assert!(verify_store(&SqliteStore::new(&file.path)).unwrap().is_healthy());
 }
 
 #[test]
@@ -274,7 +273,7 @@ fn a_replay_is_the_same_version_again_and_a_copy_remembers() {
     assert_eq!(operator.replay(&litepost_store::dead::DeadFilter::default()).unwrap().len(), 1);
     assert_eq!(log(&app), [(4, None), (5, Some(2))]);
     assert_eq!(assigned(&mut app, &next("a")), 4, "the replay has not set it back");
-    assert!(verify_file(&file.path).unwrap().is_healthy());
+    assert!(verify_store(&SqliteStore::new(&file.path)).unwrap().is_healthy());
 
     let copy = file.path.with_file_name("copy.db");
     app.execute("VACUUM INTO ?1", [copy.to_str().unwrap()]).unwrap();
@@ -291,7 +290,7 @@ fn verify_finds_what_was_done_to_versions_around_the_guards() {
             assigned(&mut app, &next(key));
         }
         app.execute_batch(sql).unwrap();
-        verify_file(&file.path).unwrap().problems
+        verify_store(&SqliteStore::new(&file.path)).unwrap().problems
     };
     assert_eq!(told(""), []);
     let forgotten = |key: &str, version, seq| VerifyProblem::VersionForgotten {

@@ -9,14 +9,16 @@ use litepost::connection::{self, AccessMode};
 use litepost::location::{beside, directory};
 use litepost::schema::{self, SchemaState};
 use litepost::sqloutbox::{self, DrainLock, LOCK_FILE};
-use litepost::{LedgerProblem, StoreError, VerifyProblem, lanes, wal_sharing};
+use litepost::{StoreError, wal_sharing};
 use litepost_relay::config::{Config, OnCopy};
 use litepost_relay::config::{DeliveryPolicy, Destination, OutboxFile, StartSetting};
 use litepost_relay::inspect::InspectionFinding;
 use litepost_relay::remote;
 use litepost_relay::stores::OutboxLocation;
+use litepost_store::lanes::StartPosition;
 use litepost_store::ledger::LaneHistory;
 use litepost_store::operations::{self, RoutingForecast, postponement};
+use litepost_store::verify::{LedgerProblem, VerifyProblem};
 
 use crate::failure::CommandError;
 use crate::{filesystem, store};
@@ -138,9 +140,9 @@ pub(super) fn forecast_routing(
     policy: &DeliveryPolicy,
 ) -> Result<RoutingForecast, StoreError> {
     let start = match policy.start {
-        StartSetting::Earliest => lanes::StartPosition::Earliest,
-        StartSetting::Now => lanes::StartPosition::Now,
-        StartSetting::At(time_ms) => lanes::StartPosition::At(litepost_core::Millis(time_ms)),
+        StartSetting::Earliest => StartPosition::Earliest,
+        StartSetting::Now => StartPosition::Now,
+        StartSetting::At(time_ms) => StartPosition::At(litepost_core::Millis(time_ms)),
     };
 
     location.store().read(|snapshot| {

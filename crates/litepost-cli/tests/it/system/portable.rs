@@ -2,8 +2,8 @@
 
 use std::process::Command;
 
-use litepost::lanes::HolderInfo;
 use litepost::{NewEvent, enqueue};
+use litepost_store::lanes::HolderInfo;
 use litepost_testkit::cli::{Project, Relay};
 use rusqlite::Connection;
 use serde_json::Value as Json;

@@ -1,6 +1,6 @@
 //! What `status`, `doctor`, the metrics and the log say about closed files.
 
-use litepost::lanes::HolderInfo;
+use litepost_store::lanes::HolderInfo;
 
 use super::*;
 

@@ -6,10 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use litepost::lanes::LaneDemand;
 use litepost_core::Millis;
 use litepost_engine::TopicCoverage;
 use litepost_engine::log_scope::in_current_span;
+use litepost_store::lanes::LaneDemand;
 use tokio::sync::{Notify, Semaphore};
 
 use super::SourceTask;

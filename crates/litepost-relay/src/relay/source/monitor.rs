@@ -4,10 +4,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use litepost::lanes::{HolderInfo, LaneDemand};
 use litepost_core::{Millis, REPLICATION_TOPIC};
 use litepost_engine::{LaneMemory, TopicCoverage, WriterHandle};
 use litepost_store::failpoint::timer_ms;
+use litepost_store::lanes::{HolderInfo, LaneDemand};
 use tokio_util::sync::CancellationToken;
 
 use super::probe::read_lane_demand;

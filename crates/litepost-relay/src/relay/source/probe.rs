@@ -6,12 +6,13 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use litepost::StoreError;
-use litepost::lanes::{LaneDemand, LaneStore};
+use litepost::lanes::LaneStore;
 use litepost_core::Ordering;
 use litepost_engine::{LaneMemory, TopicCoverage, warn_if_full};
 use litepost_replicate::changes::CaptureDeclaration;
 use litepost_replicate::{ReplicaBacklogs, SchemaWatcher};
 use litepost_store::LaneWrite;
+use litepost_store::lanes::LaneDemand;
 use tokio::sync::OwnedMutexGuard;
 
 use super::turns::{TurnLimits, TurnPermit};

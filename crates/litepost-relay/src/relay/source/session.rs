@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use litepost::StoreError;
-use litepost::lanes::HolderInfo;
 use litepost::write_lock::MigrationGuard;
 use litepost_core::Millis;
 use litepost_engine::log_scope::in_current_span;
 use litepost_engine::settings::OnCopy;
 use litepost_engine::{HousekeepingCarryover, LaneReport, WithdrawnSinks, explain};
+use litepost_store::lanes::HolderInfo;
 use tracing::Instrument as _;
 
 use super::SourceTask;

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use litepost::lanes::{LaneStore, StartPosition};
+use litepost::lanes::LaneStore;
 use litepost::limits::{self, ByteLimit};
 use litepost_replicate::changes::snapshot::{self, SnapshotStepOutcome};
 use litepost_replicate::changes::{self, CaptureDeclaration, ChangeFormat, SchemaFollower};
+use litepost_store::lanes::StartPosition;
 use rusqlite::Connection;
 use serde_json::{Value, json};
 

@@ -9,10 +9,11 @@ mod triggers;
 
 use std::path::PathBuf;
 
-use litepost::lanes::{LaneStore, RetentionPolicy, StartPosition};
+use litepost::lanes::LaneStore;
 use litepost_core::Millis;
 use litepost_replicate::destination::TargetAddress;
 use litepost_replicate::{Error, Replication, ReplicationOptions, Replicator};
+use litepost_store::lanes::{RetentionPolicy, StartPosition};
 use rusqlite::Connection;
 use rusqlite::types::ValueRef;
 

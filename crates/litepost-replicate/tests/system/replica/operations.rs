@@ -229,7 +229,7 @@ fn replications_events_are_never_unrouted() {
     let (pair, _) = Pair::replicated(&tables());
     pair.run("DELETE FROM t");
     let mut store = litepost::lanes::LaneStore::open(pair.path("app.db")).unwrap();
-    store.register("app.other", 1, litepost::lanes::StartPosition::Earliest).unwrap();
+    store.register("app.other", 1, litepost_store::lanes::StartPosition::Earliest).unwrap();
     pair.prune();
     assert_eq!(number(&pair.app, "SELECT (SELECT count(*) FROM litepost_unrouted) + count(*) FROM litepost_aside"), 0);
 }
