@@ -73,7 +73,6 @@ impl SecretMasks {
     }
 
     /// Adds all values of `others`.
-    #[doc(hidden)]
     pub fn extend(&mut self, others: &Self) {
         others.entries.iter().for_each(|(value, replacement)| self.add_exact(value, replacement));
     }
@@ -162,7 +161,6 @@ fn is_word_char(c: char) -> bool {
 }
 
 /// Whether the value can be part of an unrelated word or number. It is then masked only where it stands alone.
-#[doc(hidden)]
 #[must_use]
 pub fn can_occur_by_chance(value: &str) -> bool {
     let consists_of = |class: fn(&u8) -> bool| value.as_bytes().iter().all(class);

@@ -79,7 +79,6 @@ const HANDSHAKE_ERRORS: [(&str, &str); 6] = [
 ];
 
 /// `error`, with an explanation if it is about the TLS handshake.
-#[doc(hidden)]
 #[must_use]
 pub fn explained(error: &str) -> String {
     match HANDSHAKE_ERRORS.iter().find(|(name, meaning)| error.contains(name) && !error.contains(meaning)) {
@@ -94,7 +93,6 @@ const SIGNS_OF_A_TLS_PORT: [&str; 8] =
 
 /// `error`, from opening a connection without TLS, with a suggestion if a port that expects TLS would cause it.
 /// `secure_prefix` is the start of an address with TLS.
-#[doc(hidden)]
 #[must_use]
 pub fn with_suggestion(error: &str, secure_prefix: &str) -> String {
     // The error begins with the address, which may contain any word.
@@ -107,7 +105,6 @@ pub fn with_suggestion(error: &str, secure_prefix: &str) -> String {
 }
 
 /// The advice for an address without TLS whose server does not answer in its protocol.
-#[doc(hidden)]
 #[must_use]
 pub fn suggestion(secure_prefix: &str) -> String {
     format!("if that port expects TLS, begin the address with {secure_prefix}")

@@ -83,7 +83,6 @@ impl TopicCoverage {
     }
 
     /// Whether the destination has `ordering = "keyed"`, which its lane assignment does not show.
-    #[doc(hidden)]
     pub fn is_keyed(&self, name: &str) -> bool {
         let state = self.state.lock();
         state.destinations.iter().any(|destination| destination.is_keyed && destination.name == name)

@@ -51,7 +51,6 @@ impl DestinationConfig {
 
     /// Whether the two deliver in the same way. `start` is not compared directly: it matters only for a new
     /// destination, and as part of the receiver's hash, which covers a sink's type, `start` and address.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_same(&self, other: &Self) -> bool {
         let has_same_fingerprint = self.fingerprint.is_some() && self.fingerprint == other.fingerprint;

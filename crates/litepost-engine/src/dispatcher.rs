@@ -139,7 +139,6 @@ impl<'a> Dispatcher<'a> {
     }
 
     /// Makes the lanes wait for the earlier tables of their `db_dir`.
-    #[doc(hidden)]
     pub fn set_table_gates(&mut self, gates: TableGateFactory) {
         self.table_gates = Some(gates);
     }

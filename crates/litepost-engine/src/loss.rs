@@ -14,13 +14,11 @@ pub(crate) fn report_without_waiting(context: &SinkContext, report: LossReport) 
 
 /// Permanently records that the events up to `last_seq` may be lost. Delivery must not continue without them unless
 /// this succeeds.
-#[doc(hidden)]
 pub async fn record(context: &SinkContext, last_seq: Seq) -> Result<(), Unavailable> {
     write_report(context, LossReport::Lost(last_seq)).await
 }
 
 /// As [`record`], for every event that the outbox has settled.
-#[doc(hidden)]
 pub async fn record_settled(context: &SinkContext) -> Result<(), Unavailable> {
     write_report(context, LossReport::LostSettled).await
 }
@@ -37,7 +35,6 @@ pub(crate) async fn write_report(context: &SinkContext, report: LossReport) -> R
 }
 
 /// Records that the lane stops for lost data, and returns the error to stop with.
-#[doc(hidden)]
 #[must_use]
 pub fn stopped(context: &SinkContext, reason: StopReason, cause: &str, remedy: &str) -> Unavailable {
     report_without_waiting(context, LossReport::Stopped);

@@ -92,7 +92,6 @@ impl LaneReport {
     }
 
     /// Merges the report of a later restart of the lane in the same run.
-    #[doc(hidden)]
     pub fn goes_on(&mut self, later: Self) {
         let (delivered, dead, takeovers) = (self.delivered, self.dead, self.takeovers);
         *self = later;

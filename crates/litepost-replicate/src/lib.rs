@@ -37,7 +37,6 @@ mod time_zones;
 
 pub use error::Error;
 pub use options::ReplicationOptions;
-#[doc(hidden)]
 pub use replica::{FENCED_DIFFERENCE_HINT, TargetRows};
 pub use replica::{
     MaxBacklog, OLD_SQLITE, PlannedTable, ReplicaBacklogs, ReplicaComparison, ReplicaProgress, ReplicaSummary,

@@ -1,4 +1,4 @@
-//! The state of a lane's circuit breaker. Released structs, JSON and `litepost_cursor.state` hold its name.
+//! The state of a lane's circuit breaker. JSON and `litepost_cursor.state` hold its name.
 
 use litepost_core::Millis;
 

@@ -24,7 +24,6 @@ impl Cancellation {
     }
 
     /// Takes the columns of `litepost_relay_cancel` as they were given. The database refuses any other combination.
-    #[doc(hidden)]
     #[must_use]
     pub fn from_columns(id: Option<String>, topic: Option<String>, dedup_key: Option<String>) -> Self {
         Self { id, topic, dedup_key }

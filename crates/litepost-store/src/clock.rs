@@ -39,7 +39,6 @@ pub fn instant_of(mono_time: Millis) -> Instant {
 }
 
 /// The first multiple of `interval_ms` after `time`. Threads that wait for it wake together.
-#[doc(hidden)]
 #[must_use]
 pub fn next_tick(time: Millis, interval_ms: i64) -> Millis {
     let interval_ms = interval_ms.max(1);

@@ -354,7 +354,6 @@ impl StoreError {
     }
 
     /// Whether the database, or its selected schema, has no litepost tables.
-    #[doc(hidden)]
     pub fn is_not_migrated(&self) -> bool {
         matches!(self, Self::NotMigrated | Self::OutboxInOtherSchema { .. })
     }

@@ -7,7 +7,6 @@ pub fn identifier(name: &str) -> String {
 }
 
 /// `text` as the value of a URL's parameter.
-#[doc(hidden)]
 #[must_use]
 pub fn url_value(text: &str) -> String {
     let encode = |byte: u8| match byte {

@@ -1,6 +1,6 @@
 //! The hints whose commands name a destination.
 //!
-//! Released errors hold their hint as a static string, so each remedy also has a form with a placeholder.
+//! Errors hold their hint as a static string, so each remedy also has a form with a placeholder.
 
 use std::sync::LazyLock;
 

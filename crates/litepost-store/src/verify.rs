@@ -16,7 +16,6 @@ use crate::snapshot::{VerifiableSnapshot, VersionedEvent};
 use crate::{Store, StoreError};
 
 /// At most this many problems of one kind are listed.
-#[doc(hidden)]
 pub const LISTED_PROBLEMS_MAX: u16 = 100;
 
 /// The result of a verification.

@@ -33,7 +33,6 @@ pub use producer::produce;
 pub use run::{PostgresTarget, TortureReport, TortureSetup, torture, torture_postgres};
 pub use shrink::shortest;
 pub use soak::{SoakReport, SoakSample, soak};
-#[doc(hidden)]
 pub use {plan::SeededRng, shrink::shortest_list};
 
 /// Why a run could not be carried out; not that it found something.

@@ -195,7 +195,6 @@ fn data_loss_remedy(destination: &str) -> String {
 
 /// The remedy for a `loss` that includes pruned events; `None` if the log has them all. `is_table` tells that the outbox
 /// is a file of a `db_dir`. Applying only a part of one table's statements there could undo those of the later tables.
-#[doc(hidden)]
 pub fn pruned_loss_remedy(
     store: &dyn StoredState,
     destination: &str,

@@ -136,7 +136,7 @@ impl Ledger {
         self.rows.iter().filter(move |row| row.epoch == epoch)
     }
 
-    /// The rows of `epoch`, in the form that [`crate::sink::SinkFactory::ledger`] returns.
+    /// The rows of `epoch`, in the form that [`crate::sink::ledger_rows`] returns.
     #[must_use]
     pub fn summary(&self, epoch: i64) -> Vec<LedgerRow> {
         let summarize_row = |row: &LaneLedgerRow| LedgerRow {

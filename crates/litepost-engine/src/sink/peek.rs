@@ -31,14 +31,12 @@ impl LogPeek {
     }
 
     /// Reads the lane's progress and syncs it. `None` if the outbox cannot be read.
-    #[doc(hidden)]
     pub async fn saved(&self) -> Option<SettledEvents> {
         let read_saved_progress = self.saved.as_ref()?;
         read_saved_progress().await
     }
 
     /// Whether the log is known to continue after `seq`. A missing event there was pruned, even if an older one is pending.
-    #[doc(hidden)]
     pub async fn continues_after(&self, seq: Seq) -> bool {
         self.head().await.is_some_and(|result| result.is_ok_and(|head| head > seq))
     }

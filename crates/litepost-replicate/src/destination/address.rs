@@ -116,7 +116,6 @@ impl TargetAddress {
     }
 
     /// The settings that do not do what they say.
-    #[doc(hidden)]
     pub fn warnings(&self) -> &[ConnectionWarning] {
         &self.warnings
     }

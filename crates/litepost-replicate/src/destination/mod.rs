@@ -43,7 +43,6 @@ pub(crate) use self::ownership::{UNCOPIED_HINT, UNCOPIED_REASON};
 pub use self::schema::ReplicaSchema;
 pub use self::shared::SourceTag;
 pub use self::shared::names::KnownSource;
-#[doc(hidden)]
 pub use self::time_check::{TimeExample, TimeNotes};
 pub(crate) use self::value::NumberUnit;
 use crate::table::{RowKey, SourceRow};

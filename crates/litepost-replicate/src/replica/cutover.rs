@@ -41,7 +41,6 @@ impl Replication {
     }
 
     /// As [`Replication::cutover`], but leaves the cutover unfinished, for a caller that has further steps.
-    #[doc(hidden)]
     pub fn cut_over_tables(&self, rows: TargetRows, dry_run: bool) -> Result<CutoverReport, Error> {
         lease::retry_beside_relay(self, || self.try_cut_over_tables(rows, dry_run))
     }
@@ -95,7 +94,6 @@ impl Replication {
     }
 
     /// Records that the last step of the cutover is done.
-    #[doc(hidden)]
     pub fn finish_cutover(&self) -> Result<(), Error> {
         fence::set_finished(&connection::open(&self.database, AccessMode::ReadWrite)?, &self.destination, true)
     }

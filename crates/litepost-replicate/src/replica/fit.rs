@@ -30,7 +30,6 @@ impl Replication {
     }
 
     /// As [`Replication::scan`], with an example for each column whose numbers become times. Those may be private.
-    #[doc(hidden)]
     pub fn scan_with_time_examples(&self) -> Result<(Vec<CompatibilityProblem>, Vec<TimeExample>), Error> {
         let source = connection::open(&self.database, AccessMode::ReadOnly)?;
         // Called only to validate the options.

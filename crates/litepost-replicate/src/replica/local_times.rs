@@ -28,7 +28,6 @@ pub(super) fn load_time_zones(source: &Connection, destination: &str) -> Result<
 
 impl Replication {
     /// Sets the time zones of the source's times that have no offset. By default they are UTC.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_time_zones(self, time_zones: TimeZones) -> Self {
         Self { time_zones, ..self }

@@ -70,7 +70,6 @@ impl SharedTableSource {
 
 impl Replication {
     /// Makes the database one of many sources, whose rows have `name` in `column`.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_source(self, column: &str, name: &str) -> Self {
         let matched_path = None;
@@ -79,7 +78,6 @@ impl Replication {
 
     /// In shared tables, each row is tagged with a source name, which belongs to one file. Makes this file the owner of
     /// its name, so that its next transaction replaces those rows. Returns false if the file could use the name anyway.
-    #[doc(hidden)]
     pub fn take_over(&self) -> Result<bool, Error> {
         let Some(SharedTableSource { tag, matched: matched_path }) = &self.shared_source else { return Ok(false) };
 

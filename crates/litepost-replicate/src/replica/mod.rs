@@ -407,7 +407,6 @@ impl Replication {
     }
 
     /// Fails if the options newly name a table or column that the source lacks.
-    #[doc(hidden)]
     pub fn check_names(&self) -> Result<(), Error> {
         // Check it as a single source, because for a file of a pattern most unknown names only cause a note.
         Self { shared_source: None, ..self.clone() }

@@ -56,19 +56,16 @@ impl Replication {
     }
 
     /// Passes notes to `print` and not to the log, with the replica's name.
-    #[doc(hidden)]
     pub fn print_notes(&self, print: fn(&str, &str)) {
         self.runtime.notices.print.get_or_init(|| print);
     }
 
     /// As [`Replication::print_notes`], for warnings.
-    #[doc(hidden)]
     pub fn print_warnings(&self, print: fn(&str, &str)) {
         self.runtime.notices.print_warning.get_or_init(|| print);
     }
 
     /// Reports a note, unless that was done before.
-    #[doc(hidden)]
     pub fn note(&self, note: &str) {
         self.report_once(note, self.runtime.notices.print.get().copied());
     }

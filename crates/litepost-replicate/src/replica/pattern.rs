@@ -19,7 +19,6 @@ use super::{Replication, ReplicationState};
 
 impl Replication {
     /// The same replica for a `file` of `pattern`, whose rows have its name in `column`.
-    #[doc(hidden)]
     #[must_use]
     pub fn for_match(&self, pattern: &PathPattern, column: &str, file: &Path) -> Self {
         let shared_source = SharedTableSource::new(column, &pattern.name_of(file), Some(file));
@@ -28,7 +27,6 @@ impl Replication {
     }
 
     /// As [`Replication::sink_factory`], for every file of `pattern`.
-    #[doc(hidden)]
     #[must_use]
     pub fn pattern_factory(&self, pattern: PathPattern, column: &str) -> Arc<dyn SinkFactory> {
         Arc::new(PatternFactory {

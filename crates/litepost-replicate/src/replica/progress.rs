@@ -48,7 +48,6 @@ pub struct ReplicaProgress {
 
 impl ReplicaProgress {
     /// Adds the progress of another source of the same replica.
-    #[doc(hidden)]
     pub fn add(&mut self, other: &Self) {
         self.destination.clone_from(&other.destination);
         self.copying |= other.copying;
@@ -96,7 +95,6 @@ impl ReplicaSummary {
     }
 
     /// What `status`, `doctor` and the dashboard say about an unfinished cutover of `database`.
-    #[doc(hidden)]
     #[must_use]
     pub fn unfinished_cutover_finding(database: &str) -> HealthFinding {
         let summary =

@@ -184,7 +184,7 @@ impl Replicator {
     /// once the limit is reached.
     fn try_extend_timeout(&self) -> bool {
         let next_factor = |factor: u32| (factor < MAX_TIMEOUT_FACTOR).then_some(factor * 4);
-        self.replication.runtime.timeout_factor.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next_factor).is_ok()
+        self.replication.runtime.timeout_factor.try_update(Ordering::Relaxed, Ordering::Relaxed, next_factor).is_ok()
     }
 
     /// Connects, and returns whether the target is known to need nothing.

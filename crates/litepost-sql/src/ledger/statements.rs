@@ -31,7 +31,7 @@ pub(super) const INSERT_ENTRY: &str =
     "INSERT INTO litepost_ledger_event (origin, epoch, destination, generation, lane, seq, hash, applied_at)
      VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8)";
 
-/// Selects a destination's rows of all epochs. See [`litepost_engine::sink::SinkFactory::whole_ledger`].
+/// Selects a destination's rows of all epochs. See [`litepost_engine::sink::LedgerAccess::read`].
 pub fn whole(selector: &LedgerSelector, with_events: bool, dialect: Dialect) -> Result<LedgerStatement, Unavailable> {
     let extra_entries = if with_events { format!(" OR epoch = {}", selector.epoch) } else { String::new() };
     select_ledger(selector, &extra_entries, dialect)

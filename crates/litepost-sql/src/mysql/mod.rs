@@ -75,7 +75,6 @@ impl Database {
     }
 
     /// The settings that do not do what they say.
-    #[doc(hidden)]
     pub fn warnings(&self) -> Vec<ConnectionWarning> {
         self.url.warnings()
     }

@@ -23,7 +23,6 @@ use serde::Deserialize;
 
 pub use self::address::PostgresAddress;
 pub use self::connect::OpenConnection;
-#[doc(hidden)]
 pub use self::outbox::PoolKey;
 use crate::time_limits::{TimeLimits, default_batch_ms, default_connect_ms};
 
@@ -94,7 +93,6 @@ impl Database {
     }
 
     /// The settings that do not do what they say.
-    #[doc(hidden)]
     pub fn warnings(&self) -> Vec<ConnectionWarning> {
         // With a `timeout` below `connect_timeout_ms`, a silent host can keep the later ones from being tried.
         let hint = "remove it, or raise connection.connect_timeout_ms, and the destination's timeout above that";
@@ -111,7 +109,6 @@ impl Database {
     }
 
     /// See [`PostgresAddress::find_clear_text`].
-    #[doc(hidden)]
     pub async fn find_clear_text(&self) -> Option<InspectionFinding> {
         self.address.find_clear_text(self.limits.connect).await
     }
@@ -127,7 +124,6 @@ impl Database {
     }
 
     /// Whether the address chooses one schema, and does not leave the choice to a search path.
-    #[doc(hidden)]
     pub fn names_schema(&self) -> bool {
         let search_path = self.address.settings.iter().rfind(|(name, _)| name == "search_path");
         self.address.has_schema_option || search_path.is_some_and(|(_, schemas)| !schemas.contains(','))

@@ -64,7 +64,6 @@ impl PostgresAddress {
     }
 
     /// The key under which outboxes share connections. `url` and `directory` are those that this address was read from.
-    #[doc(hidden)]
     pub fn sharing(&self, url: &str, directory: &Path) -> Result<PoolKey, String> {
         // The search path does not count towards the login. It is set by `schema` or within `options`.
         let mut keywords = conninfo::parse(url)?;

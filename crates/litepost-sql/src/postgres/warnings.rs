@@ -13,7 +13,6 @@ use super::tls::TlsMode;
 
 impl PostgresAddress {
     /// The warnings for an address that is opened with `timeout`. `timeout_hint` says how to raise that.
-    #[doc(hidden)]
     pub fn warnings(&self, timeout: Duration, timeout_hint: &str) -> Vec<ConnectionWarning> {
         let mut warnings = Vec::from_iter(self.unused_certificates());
 
@@ -33,14 +32,12 @@ impl PostgresAddress {
     }
 
     /// Connects if the address has certificates and does not require TLS, and reports a connection in clear text.
-    #[doc(hidden)]
     pub async fn find_clear_text(&self, timeout: Duration) -> Option<InspectionFinding> {
         self.unused_certificates()?;
         self.clear_text_finding(&self.open(timeout).await.ok()?)
     }
 
     /// Reports `connection` if it is in clear text, although the address has certificates.
-    #[doc(hidden)]
     pub fn clear_text_finding(&self, connection: &OpenConnection) -> Option<InspectionFinding> {
         // Nothing that is sent over a Unix socket leaves the machine.
         let warning = self.unused_certificates().filter(|_| !self.has_only_unix_sockets())?;

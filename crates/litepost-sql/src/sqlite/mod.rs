@@ -44,7 +44,6 @@ impl Database {
 }
 
 /// A warning for each option of a `path` that is a URL. `replacements` are those of [`UrlOptions`].
-#[doc(hidden)]
 pub fn url_warnings(settings: &SinkSettings, replacements: &[(&[&str], &str)]) -> Vec<ConnectionWarning> {
     // In a plain path, a `?` is part of the name.
     let is_url = |text: &&str| database_path(text).is_ok_and(|path| path != *text);

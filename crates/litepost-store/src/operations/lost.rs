@@ -46,7 +46,6 @@ impl DestinationLoss {
 
     /// Adds the stamps from [`OutOfOrderRecord::compare`], which identify transactions out of log order. They are
     /// packed into `marks`, the list of watermarks, because another field would break this struct's literals.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_stamps(mut self, stamps: &[LedgerStamp]) -> Self {
         self.marks.extend(stamps.iter().map(|stamp| {
@@ -58,7 +57,6 @@ impl DestinationLoss {
     }
 
     /// The log's oldest position, if some of the lost events are pruned. A recovery then has to be told to start there.
-    #[doc(hidden)]
     pub fn start_after_pruning(&self, store: &dyn StoredState, destination: &str) -> Result<Option<Seq>, StoreError> {
         let Some(oldest_seq) = store.oldest_position()? else { return Ok(None) };
 

@@ -73,7 +73,6 @@ impl Operator {
     /// Makes a rename that `configured_destinations` imply. Such a destination has no ledger, so one transaction
     /// finishes it, and only the lanes of the old name are taken. Returns false in a dry run, or if it is no longer
     /// implied.
-    #[doc(hidden)]
     pub fn follow_rename(
         &mut self,
         rename: &SinkRename,
@@ -142,7 +141,6 @@ impl Operator {
 
     /// Records the ledger rows that an unfinished rename has moved to `new_name`, if that name was in use before. See
     /// [`NameTakeover`].
-    #[doc(hidden)]
     pub fn record_moved_rows(&mut self, new_name: &str, rows: &[LedgerWatermark]) -> Result<(), StoreError> {
         self.with_exclusive_lanes("rename", new_name, |tx| {
             if let Some(takeover) = NameTakeover::read(tx.stored(), new_name)? {

@@ -40,7 +40,6 @@ pub struct RewindReport {
 
 impl Operator {
     /// Fails if a rewind to `target` would be refused, and changes nothing.
-    #[doc(hidden)]
     pub fn check_rewind(&self, destination: &str, target: RewindTo) -> Result<(), StoreError> {
         let search_from = Seq::ZERO;
         let check =

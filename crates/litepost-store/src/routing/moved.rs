@@ -63,14 +63,12 @@ impl PredecessorDestination {
     }
 
     /// Whether a relay holds one of its lanes.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_held(&self) -> bool {
         self.is_leased
     }
 
     /// Whether it wrote a ledger row that has its name, rather than an earlier or later destination.
-    #[doc(hidden)]
     #[must_use]
     pub fn wrote(&self, row_era: LedgerEra) -> bool {
         self.eras.contains(&row_era)
@@ -90,7 +88,6 @@ impl PredecessorDestination {
     }
 
     /// Whether it took the event's table only from a later position on. Scheduled events have no order to keep.
-    #[doc(hidden)]
     #[must_use]
     pub fn began_after(&self, event: &Event) -> bool {
         self.former_routes.iter().any(|route| route.settled_at_open.contains(event.seq) && route.accepts(event))
@@ -118,7 +115,6 @@ impl PredecessorDestination {
     }
 
     /// It has applied no event after this position.
-    #[doc(hidden)]
     #[must_use]
     pub fn last(&self) -> Seq {
         self.former_routes.iter().map(LaneRoute::max_applied_seq).max().unwrap_or_default()

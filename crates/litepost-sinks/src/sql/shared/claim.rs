@@ -104,7 +104,7 @@ pub(crate) async fn clean_up(
     }
 }
 
-/// See [`crate::sink::SinkFactory::whole_ledger`]. It is empty if a table is missing.
+/// See [`crate::sink::LedgerAccess::read`]. It is empty if a table is missing.
 pub(crate) async fn read_ledger(
     connection: &mut impl SchemaConnection,
     selector: &LedgerSelector,

@@ -62,7 +62,7 @@ enum BatchRunOutcome {
     Careless,
 }
 
-/// See [`crate::sink::SinkFactory::whole_ledger`].
+/// See [`crate::sink::LedgerAccess::read`].
 pub(super) fn read_ledger(path: &Path, owner: &LedgerSelector, with_events: bool) -> Result<Ledger, Unavailable> {
     let read = || {
         let db = open_to_read(path, wait_for_lock).map_err(|e| errors::unavailable(&e))?;
