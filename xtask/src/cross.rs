@@ -12,7 +12,7 @@ use crate::shell::{run, target};
 use crate::toolchain::Toolchain;
 
 const TARGETS: [&str; 3] = ["x86_64-pc-windows-msvc", "aarch64-apple-darwin", "aarch64-unknown-linux-gnu"];
-const RUST: &str = "1.94.0";
+const RUST: &str = concat!(env!("CARGO_PKG_RUST_VERSION"), ".0");
 /// The inbox's features that the CLI does not enable.
 const INBOX_FEATURES: [&str; 6] = ["nats", "redis", "amqp", "kafka", "digest", "opentelemetry"];
 

@@ -52,7 +52,8 @@ pub fn test_nextjs_guide() -> Result<()> {
     let packages = Folder::new()?;
     package(&blocks::litepost()?, packages.path(), "gzip -1")?;
 
-    let mut runner = command(node::with_sqlite()?, &["--test", "tests/frameworks/nextjs.js"]);
+    node::install()?;
+    let mut runner = command("node", &["--test", "tests/frameworks/nextjs.js"]);
     sh(runner.env("LITEPOST_TEST_PACKAGES", packages.path()))
 }
 

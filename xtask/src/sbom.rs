@@ -271,14 +271,12 @@ impl Bill {
             known.with_context(|| format!("{url} links {links:?}: say in xtask/src/sbom.rs which library that is"))?;
         let version = match known.version {
             Version::Own => return Ok(()),
-            Version::Metadata => {
-                text("version").rsplit_once('+').map(|(_, behind)| behind).unwrap_or_default().to_owned()
-            }
+            Version::Metadata => text("version").rsplit_once('+').map_or_default(|(_, behind)| behind).to_owned(),
             Version::SourceCrate(name) => {
                 let source = all.iter().find(|other| other["name"] == name).unwrap_or(&Value::Null);
                 folder = directory_of(source);
                 let version = source["version"].as_str();
-                version.and_then(|version| version.rsplit_once('+')).map(|(_, own)| own).unwrap_or_default().to_owned()
+                version.and_then(|version| version.rsplit_once('+')).map_or_default(|(_, own)| own).to_owned()
             }
             Version::Header(file, name) => {
                 defined(&std::fs::read_to_string(folder.join(file))?, name).unwrap_or_default()

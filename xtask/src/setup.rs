@@ -68,8 +68,6 @@ const NEEDS: &[Need] = &[
     Need { what: "systemd-analyze", present: || has("systemd-analyze"), packages: &["systemd"] },
     Need { what: "the sqlite3 shell", present: || has("sqlite3"), packages: &["sqlite3"] },
     Need { what: "Chromium", present: || has("chromium"), packages: &["chromium", "fonts-dejavu-core"] },
-    // better-sqlite3 is compiled on the machine: its ready-made binaries come from outside the registry.
-    Need { what: "Node.js's headers", present: || node_headers().is_some(), packages: &["libnode-dev"] },
     // For the pages that add events from these languages.
     Need {
         what: "Ruby with ActiveRecord",
@@ -164,7 +162,6 @@ pub fn linters() -> Result<()> {
 /// What comes from other places than the system's own packages.
 fn packages() -> Result<()> {
     node_packages()?;
-    crate::node::with_sqlite()?;
     venv("consumers")?;
     venv("binaries")?;
     litestream()?;
@@ -211,12 +208,6 @@ fn postgres() -> bool {
 
 fn python() -> bool {
     has("python3") && read(&mut command("python3", &["-c", "import ensurepip, sqlite3, venv"])).is_ok()
-}
-
-/// The folder above `include/node/node.h`: what node-gyp calls `nodedir`.
-fn node_headers() -> Option<PathBuf> {
-    let beside = read(&mut command("node", &["-p", "require('path').resolve(process.execPath, '../..')"])).ok()?;
-    [PathBuf::from(beside.trim()), "/usr".into()].into_iter().find(|dir| dir.join("include/node/node.h").is_file())
 }
 
 /// Installs the packages of what is missing.
@@ -290,21 +281,12 @@ impl Drop for NoServers {
     }
 }
 
-/// The packages of every package-lock.json of the repository, and the one native module among them.
+/// The packages of every package-lock.json of the repository.
 fn node_packages() -> Result<()> {
     for lock in files()?.into_iter().filter(|name| name.ends_with("package-lock.json")) {
         npm_ci(&root().join(lock))?;
     }
-    if read(&mut command("node", &["-e", "new (require('better-sqlite3'))(':memory:')"])).is_ok() {
-        return Ok(());
-    }
-    let mut npm = command("npm", &["rebuild", "better-sqlite3"]);
-    // Its C is compiled here, SQLite among it: with optimisation that takes minutes, and nothing here is measured.
-    npm.env("CFLAGS", "-O0").env("CXXFLAGS", "-O0").env("npm_config_build_from_source", "true");
-    if let Some(headers) = node_headers() {
-        npm.env("npm_config_nodedir", headers);
-    }
-    run(&mut npm)
+    Ok(())
 }
 
 /// `npm ci` beside `lock`, unless that very lock file is installed already. Install scripts do not run, because Prisma's

@@ -33,7 +33,7 @@ function run(db, steps) {
   if (isLibsql(db)) return runAsync(db, steps);
   if (typeof db?.prepare !== "function" || typeof (db.inTransaction ?? db.isTransaction) !== "boolean") {
     throw new TypeError(
-      "expected a connection of better-sqlite3, @libsql/client or node:sqlite (Node.js 22.16 or later), or a pg client; " +
+      "expected a connection of better-sqlite3, @libsql/client or node:sqlite, or a pg client; " +
         "with an ORM, pass its driver connection or use insertStatement",
     );
   }

@@ -88,7 +88,7 @@ const MODULES = {
 };
 
 /** An application with the package installed, and one event for each `[key, payload]`. */
-function site(t, handler, events, keys = "", node = process.execPath) {
+function site(t, handler, events, keys = "") {
   const folder = fs.mkdtempSync(path.join(os.tmpdir(), "litepost-handler-"));
   t.after(() => fs.rmSync(folder, { recursive: true }));
   const file = (name) => path.join(folder, name);
@@ -100,7 +100,7 @@ function site(t, handler, events, keys = "", node = process.execPath) {
     `[app.shop]\ndatabase = "shop.db"\n[app.shop.sink.work]\ntype = "handler"\n${keys}
      retry = { first = "1ms", cap = "1ms", max_attempts = 2 }
      connection.node = "${handler}"
-     connection.interpreter = ['${node}']`,
+     connection.interpreter = ['${process.execPath}']`,
   );
   const litepost = (...args) => {
     const { status, stdout, stderr } = spawnSync(BIN, args, { cwd: folder, encoding: "utf8", timeout: 120_000 });
@@ -372,7 +372,7 @@ for (const type of ["module", "commonjs"]) {
 }
 
 test("a TypeScript handler loads through Node's own type stripping", (t) => {
-  const app = site(t, "./mail.mts:send", [["a", "x"]], "", process.env.LITEPOST_TEST_RECENT_NODE);
+  const app = site(t, "./mail.mts:send", [["a", "x"]]);
   fs.writeFileSync(app.file("words.mts"), 'export const hello: string = "hello";');
   fs.writeFileSync(
     app.file("mail.mts"),

@@ -103,8 +103,7 @@ const DRIVERS = {
   "node:sqlite": (file) => synchronous(new (require("node:sqlite").DatabaseSync)(file, { timeout: 60_000 })),
 };
 
-// node:sqlite needs a newer Node.js, so `cargo xtask node` runs it separately.
-const drivers = (process.env.LITEPOST_TEST_DRIVERS ?? "better-sqlite3,better-sqlite3-bigint,libsql").split(",");
+const drivers = Object.keys(DRIVERS);
 
 /** A project with an open connection to its shop.db, or to `file`. */
 function open(t, driver, file) {

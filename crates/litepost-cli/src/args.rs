@@ -174,6 +174,6 @@ pub(crate) fn postgres_url(value: &OsStr) -> Option<Result<PostgresUrl, String>>
 }
 
 fn invalid(arg: Option<&clap::Arg>, why: &str) -> clap::Error {
-    let flag = arg.map(ToString::to_string).unwrap_or_default();
+    let flag = arg.map_or_default(ToString::to_string);
     clap::Error::raw(clap::error::ErrorKind::ValueValidation, format!("invalid value for '{flag}': {why}\n"))
 }

@@ -52,7 +52,7 @@ impl DetailTable {
                 .collect::<Vec<_>>(),
         );
 
-        let error = error.map(|error| format!(": {}", harmless(error))).unwrap_or_default();
+        let error = error.map_or_default(|error| format!(": {}", harmless(error)));
         self.details.push(format!("  payload: {}\n  {}{error}", harmless(&preview.payload_start), preview.attempt()));
     }
 

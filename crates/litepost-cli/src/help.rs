@@ -33,7 +33,7 @@ pub(crate) fn command() -> Command {
     for (heading, names) in GROUPS {
         let _ = writeln!(template, "\n{style}{heading}:{style:#}");
         for subcommand in names.iter().filter_map(|name| root.find_subcommand(name)) {
-            let about = subcommand.get_about().map(|text| text.ansi().to_string()).unwrap_or_default();
+            let about = subcommand.get_about().map_or_default(|text| text.ansi().to_string());
             let _ = writeln!(template, "  {:width$}  {about}", subcommand.get_name());
         }
     }
@@ -107,11 +107,11 @@ mod tests {
     fn at_80_columns_no_example_is_wrapped_again_and_no_word_is_lost() {
         fn check(original: &Command, shown: &Command) {
             let words = |command: &Command| {
-                let text = command.get_after_help().map(ToString::to_string).unwrap_or_default();
+                let text = command.get_after_help().map_or_default(ToString::to_string);
                 text.split_whitespace().filter(|word| *word != "\\").map(str::to_owned).collect::<Vec<_>>()
             };
             assert_eq!(words(original), words(shown));
-            let text = shown.get_after_help().map(ToString::to_string).unwrap_or_default();
+            let text = shown.get_after_help().map_or_default(ToString::to_string);
             for line in text.lines().filter(|line| line.starts_with("  ") && !line.starts_with("        ")) {
                 assert!(line.chars().count() <= 80, "{}: {line}", shown.get_name());
             }

@@ -139,7 +139,7 @@ pub(crate) fn table<'a>(head: impl IntoIterator<Item = &'a str>) -> Table {
     const WIDTH_ELSEWHERE: u16 = 80;
     let mut table = Table::new();
     table
-        .load_preset(presets::NOTHING)
+        .load_style(presets::NOTHING)
         .set_content_arrangement(ContentArrangement::Dynamic)
         .set_header(Vec::from_iter(head));
     if !io::stdout().is_terminal() {

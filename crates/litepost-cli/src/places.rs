@@ -141,7 +141,7 @@ pub(crate) fn read_config(
         }
         Some(path) => path.to_path_buf(),
         // `./` would only lengthen every message.
-        None => Config::find(Path::new("."))?.strip_prefix(".").map(Path::to_path_buf).unwrap_or_default(),
+        None => Config::find(Path::new("."))?.strip_prefix(".").map_or_default(Path::to_path_buf),
     };
 
     let variables = VariableSources::from_process().with_doppler_timeout(doppler_wait.timeout());

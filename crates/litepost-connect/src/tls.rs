@@ -9,8 +9,15 @@ pub use machine::roots as machine_roots;
 /// panic. Losing the race to another installer is fine.
 pub fn ensure_provider() {
     if rustls::crypto::CryptoProvider::get_default().is_none() {
-        let _ = rustls::crypto::ring::default_provider().install_default();
+        let _ = provider().install_default();
     }
+}
+
+/// The provider for a configuration that litepost builds itself.
+#[must_use]
+#[expect(deprecated, reason = "ring is litepost's only TLS provider")]
+pub fn provider() -> rustls::crypto::CryptoProvider {
+    rustls::crypto::ring::default_provider()
 }
 
 #[cfg(feature = "native-roots")]

@@ -14,7 +14,7 @@ const INLINE_MAX: usize = 36;
 
 /// An immutable string that derefs to `&str`.
 #[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct InlineStr(SmallVec<[u8; INLINE_MAX]>);
+pub struct InlineStr(SmallVec<u8, INLINE_MAX>);
 
 impl InlineStr {
     /// The text. It is validated again, which [`InlineStr::as_bytes`] avoids.
@@ -35,7 +35,7 @@ impl InlineStr {
 impl From<&str> for InlineStr {
     #[inline]
     fn from(text: &str) -> Self {
-        Self(SmallVec::from_slice(text.as_bytes()))
+        Self(SmallVec::from(text.as_bytes()))
     }
 }
 

@@ -490,6 +490,6 @@ async fn pending<T>(future: &mut Option<BoxFuture<'static, T>>) -> T {
 }
 
 fn expiry_message(error: Option<String>) -> String {
-    let cause = error.map(|error| format!(": {error}")).unwrap_or_default();
+    let cause = error.map_or_default(|error| format!(": {error}"));
     format!("lease lost: it could not be renewed in time{cause}")
 }

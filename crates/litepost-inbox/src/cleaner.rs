@@ -367,7 +367,7 @@ mod tests {
     #[tokio::test]
     async fn a_batch_that_loses_a_deadlock_is_run_again_and_not_for_ever() {
         let inbox = Inbox::new("inbox").unwrap();
-        let week = Duration::from_secs(7 * 24 * 3_600);
+        let week = Duration::from_hours(7 * 24);
         let horizon = RedeliveryHorizon::new(Duration::from_secs(60), Duration::ZERO);
         let mut cleaner = Cleaner::new(&inbox, week, horizon).unwrap();
         let scope = Scope::new("orders").unwrap();

@@ -166,7 +166,7 @@ mod tests {
         #[test]
         fn a_printed_time_is_read_back(seconds in 1_200_000_000_i64..4_000_000_000, quarters in -48..=56) {
             let (at, offset) = (jiff::Timestamp::from_second(seconds)?, Offset::from_seconds(quarters * 900)?);
-            let zoned = at.to_zoned(TimeZone::fixed(offset));
+            let zoned = at.to_zoned_datetime(TimeZone::fixed(offset));
             let printed = ["%FT%T%:z", "%F %T %z"].map(|format| zoned.strftime(format).to_string());
             let utc = ["%F %T", "%FT%TZ"].map(|format| at.strftime(format).to_string());
             let numbers = [1, 1_000, 1_000_000, 1_000_000_000].map(|unit| (seconds * unit).to_string());

@@ -101,7 +101,7 @@ fn one(page: &mut String, kind: &SinkType) {
         return;
     };
     let required: Vec<&str> =
-        schema["required"].as_array().map(|list| list.iter().filter_map(|v| v.as_str()).collect()).unwrap_or_default();
+        schema["required"].as_array().map_or_default(|list| list.iter().filter_map(|v| v.as_str()).collect());
     page.push_str("\n| Key | Default | Meaning |\n|---|---|---|\n");
     for (key, schema) in keys {
         let default = match &schema["default"] {

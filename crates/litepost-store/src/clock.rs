@@ -35,7 +35,7 @@ pub fn instant() -> Instant {
 /// The instant at which [`mono`] reaches `mono_time`; a day from now if that is out of range.
 pub fn instant_of(mono_time: Millis) -> Instant {
     let offset = Duration::from_millis(u64::try_from(mono_time.0).unwrap_or(0));
-    start_instant().checked_add(offset).unwrap_or_else(|| instant() + Duration::from_secs(86_400))
+    start_instant().checked_add(offset).unwrap_or_else(|| instant() + Duration::from_hours(24))
 }
 
 /// The first multiple of `interval_ms` after `time`. Threads that wait for it wake together.

@@ -22,7 +22,7 @@ pub fn path(name: &str) -> PathBuf {
 /// When the file cannot be read.
 pub fn sha256(name: &str) -> String {
     let bytes = std::fs::read(path(name)).unwrap_or_else(|error| panic!("{name}: {error}"));
-    format!("{:x}", Sha256::digest(bytes))
+    hex::encode(Sha256::digest(bytes))
 }
 
 /// Checks that every name in `tests/release/interfaces/LIST.txt` is in `current`.

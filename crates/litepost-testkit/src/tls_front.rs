@@ -7,7 +7,6 @@ use std::sync::Arc;
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::ServerConfig;
-use tokio_rustls::rustls::crypto::ring::default_provider;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
@@ -22,7 +21,7 @@ pub fn front(certificate: &Certificate, server: u16) -> u16 {
     let chain =
         CertificateDer::pem_file_iter(certificate.cert()).expect("a certificate").map(|c| c.expect("a certificate"));
     let key = PrivateKeyDer::from_pem_file(certificate.key()).expect("a key");
-    let config = ServerConfig::builder_with_provider(Arc::new(default_provider()))
+    let config = ServerConfig::builder_with_provider(Arc::new(provider()))
         .with_safe_default_protocol_versions()
         .expect("TLS versions")
         .with_no_client_auth()
@@ -48,4 +47,9 @@ pub fn front(certificate: &Certificate, server: u16) -> u16 {
         });
     });
     started.recv().expect("the front did not start")
+}
+
+#[expect(deprecated, reason = "ring is litepost's only TLS provider")]
+fn provider() -> tokio_rustls::rustls::crypto::CryptoProvider {
+    tokio_rustls::rustls::crypto::ring::default_provider()
 }

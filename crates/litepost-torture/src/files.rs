@@ -145,7 +145,7 @@ impl TortureRun<'_> {
             return Ok(());
         }
         let rows = self.stage.rows()?;
-        let receipts = self.network.as_ref().map(crate::network::FaultyNetwork::receipts).unwrap_or_default();
+        let receipts = self.network.as_ref().map_or_default(crate::network::FaultyNetwork::receipts);
         let left =
             receipts.iter().find(|receipt| rows.contains(&receipt.event) && !unadopted.rows.contains(&receipt.event));
         self.found.extend(left.map(|receipt| Violation::Books {

@@ -173,7 +173,7 @@ pub(crate) fn through(url: &str, port: u16) -> Option<(String, (String, u16))> {
     if host.is_empty() || host.contains(['%', ',']) || checks(rest) || rest.contains("host=") {
         return None;
     }
-    let user = user.map(|user| format!("{user}@")).unwrap_or_default();
+    let user = user.map_or_default(|user| format!("{user}@"));
     let host = host.trim_matches(['[', ']']).to_owned();
     Some((format!("{scheme}://{user}127.0.0.1:{port}{rest}"), (host, number)))
 }

@@ -413,7 +413,7 @@ impl<'a> TortureRun<'a> {
             violations.extend(check::resolve(&mut journals, &self.stage.rows()?, &self.permitted.gone));
         }
         let mut deliveries = self.stage.deliveries()?;
-        let receipts = self.network.as_ref().map(FaultyNetwork::receipts).unwrap_or_default();
+        let receipts = self.network.as_ref().map_or_default(FaultyNetwork::receipts);
         if self.network.is_some() {
             deliveries.push(("webhook", AcceptedEvents::WhatIsGood, check::first(&receipts)));
         }
@@ -433,7 +433,7 @@ impl<'a> TortureRun<'a> {
             repeated: receipts.iter().filter(|receipt| !receipt.network).count() - check::first(&receipts).len(),
             gone: self.permitted.gone.len(),
             delivered: deliveries.into_iter().map(|(name, _, got)| (name, got.len())).collect(),
-            network: self.network.as_ref().map(FaultyNetwork::troubles).unwrap_or_default(),
+            network: self.network.as_ref().map_or_default(FaultyNetwork::troubles),
             faults: self.faults,
             restarts: self.restarts,
             violations,

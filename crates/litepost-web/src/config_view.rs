@@ -53,11 +53,11 @@ impl ConfigView {
     }
 
     pub(crate) fn recurring(&self, file: usize) -> Arc<[RecurringEvent]> {
-        self.0.read().sources.get(file).map(|source| Arc::clone(&source.recurring)).unwrap_or_default()
+        self.0.read().sources.get(file).map_or_default(|source| Arc::clone(&source.recurring))
     }
 
     pub(crate) fn attempt_limits(&self, file: usize) -> Arc<AttemptLimits> {
-        self.0.read().sources.get(file).map(|source| Arc::clone(&source.attempt_limits)).unwrap_or_default()
+        self.0.read().sources.get(file).map_or_default(|source| Arc::clone(&source.attempt_limits))
     }
 
     pub(crate) fn sources(&self) -> Arc<[ServedOutbox]> {

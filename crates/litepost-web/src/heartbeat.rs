@@ -103,6 +103,7 @@ async fn send_heartbeats(settings: &HeartbeatSettings, config: &ConfigView, fres
 /// Sends one GET request. Redirects are not followed, because they could leak the URL's secret.
 async fn send_heartbeat(url: &HeartbeatUrl) -> Result<(), String> {
     // Fails if the program has installed a provider already.
+    #[expect(deprecated, reason = "ring is litepost's only TLS provider")]
     let _ = rustls::crypto::ring::default_provider().install_default();
 
     let builder = reqwest::Client::builder()
@@ -121,5 +122,5 @@ async fn send_heartbeat(url: &HeartbeatUrl) -> Result<(), String> {
 fn describe_root_cause(error: reqwest::Error) -> String {
     let error = error.without_url();
     let chain = std::iter::successors(Some(&error as &dyn Error), |&error| error.source());
-    chain.last().map(ToString::to_string).unwrap_or_default()
+    chain.last().map_or_default(ToString::to_string)
 }

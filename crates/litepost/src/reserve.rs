@@ -153,7 +153,7 @@ fn lock_sizes_by_path() -> MutexGuard<'static, BTreeMap<PathBuf, ReserveSize>> {
 fn random_bytes(length: u64) -> Vec<u8> {
     let hasher = RandomState::new();
     let mut buffer = vec![0; usize::try_from(length).unwrap_or(0)];
-    for (index, word) in buffer.chunks_exact_mut(8).enumerate() {
+    for (index, word) in buffer.as_chunks_mut::<8>().0.iter_mut().enumerate() {
         word.copy_from_slice(&hasher.hash_one(index).to_le_bytes());
     }
     buffer

@@ -165,10 +165,10 @@ fn one(bench: &Bench, options: &Args, python: &Path, folder: &Path, machine: &Va
 fn with_part(before: Option<Value>, mut report: Value, part: &str) -> Value {
     let mut before = before.filter(|before| before["quick"] == report["quick"]).unwrap_or_default();
     let mut figures = before["figures"].take();
-    let others = figures.as_array_mut().map(std::mem::take).unwrap_or_default();
+    let others = figures.as_array_mut().map_or_default(std::mem::take);
     let mut all: Vec<Value> =
         others.into_iter().filter(|figure| figure["part"].is_string() && figure["part"] != part).collect();
-    for mut figure in report["figures"].as_array_mut().map(std::mem::take).unwrap_or_default() {
+    for mut figure in report["figures"].as_array_mut().map_or_default(std::mem::take) {
         figure["part"] = json!(part);
         all.push(figure);
     }

@@ -64,7 +64,8 @@ pub fn in_code(code: &[String], commands: &[&str], current: &BTreeSet<String>) -
             let line = quoted.replace_all(line, " VALUE");
             for captures in invocation.captures_iter(&line) {
                 let (whole, [arguments]) = captures.extract();
-                if !whole.starts_with("litepost ") && !(is_span && arguments.contains(" --")) {
+                let is_command = whole.starts_with("litepost ") || (is_span && arguments.contains(" --"));
+                if !is_command {
                     continue;
                 }
 

@@ -76,7 +76,7 @@ pub(crate) fn run(command: &AuditCommand) -> Result<(), CommandError> {
         let at = jiff::Timestamp::from_millisecond(entry.at.0)
             .map_or_else(|_| entry.at.0.to_string(), |at| at.strftime("%F %TZ").to_string());
         let about = entry.destination.as_deref().unwrap_or("-");
-        let reason = entry.reason.as_deref().map(|reason| format!(" ({})", harmless(reason))).unwrap_or_default();
+        let reason = entry.reason.as_deref().map_or_default(|reason| format!(" ({})", harmless(reason)));
         let (actor, about) = (harmless(&entry.actor), harmless(about));
         out.line(format_args!(
             "{}{at}  {actor}  {}  {about}{reason}  {}",

@@ -159,7 +159,7 @@ fn wait(
     is_late: impl Fn() -> bool + Copy,
 ) -> Result<Vec<(OutboxLocation, DestinationBacklog)>, CommandError> {
     let read = |outbox: &SelectedOutbox, until: Option<Seq>| {
-        let configured = outbox.configured.as_ref().map(super::locate::routing).unwrap_or_default();
+        let configured = outbox.configured.as_ref().map_or_default(super::locate::routing);
         read_when_unlocked(&outbox.location, is_late, |snapshot| {
             let until = until.map_or_else(|| operations::head(snapshot), Ok)?;
             operations::backlog(snapshot, &command.destination, (until, due_by), &configured)

@@ -254,7 +254,7 @@ fn routes(
     path: &Path,
     outboxes: &[OutboxFile],
 ) -> impl Fn(&str) -> Option<NamespaceRoute> + Send + 'static + use<> {
-    let own = path.file_stem().map(|stem| stem.to_string_lossy().into_owned()).unwrap_or_default();
+    let own = path.file_stem().map_or_default(|stem| stem.to_string_lossy().into_owned());
     let named: BTreeSet<String> = command.namespace.iter().cloned().collect();
     let (all, configured) = (command.all_namespaces, command.config.is_some());
     let takers: Vec<(String, TopicFilter, bool)> = takers(path, outboxes)

@@ -91,8 +91,7 @@ fn one(row: &SinkTypeRow) -> Result<(), CommandError> {
     out.line("\nConnection keys:\n")?;
     let required: Vec<&str> = row.connection["required"]
         .as_array()
-        .map(|list| list.iter().filter_map(|name| name.as_str()).collect())
-        .unwrap_or_default();
+        .map_or_default(|list| list.iter().filter_map(|name| name.as_str()).collect());
     let mut table = output::table(["KEY", "NEEDED", "DESCRIPTION"]);
     for (key, schema) in keys {
         let text = schema["description"].as_str().unwrap_or_default().replace('\n', " ");

@@ -53,7 +53,7 @@ fn parse_error(line: &str) -> Option<String> {
 }
 
 fn examples(command: &Command) -> Vec<String> {
-    let help = command.get_after_help().map(ToString::to_string).unwrap_or_default().replace("\\\n", "");
+    let help = command.get_after_help().map_or_default(ToString::to_string).replace("\\\n", "");
     let cut = |line: &str| {
         let end = ["  ", " > ", " < ", " | ", " && "].iter().filter_map(|mark| line.find(mark)).min();
         line[..end.unwrap_or(line.len())].to_owned()

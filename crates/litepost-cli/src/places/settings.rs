@@ -52,7 +52,7 @@ pub(crate) fn on_copy_of(location: &OutboxLocation) -> OnCopy {
 
     let app =
         settings.file_at(location).and_then(|file| settings.config()?.apps.iter().find(|app| app.name == file.app));
-    app.map(|app| app.on_copy).unwrap_or_default()
+    app.map_or_default(|app| app.on_copy)
 }
 
 /// The configuration that may serve the files that `--database` or `--db-dir` selects.
@@ -126,7 +126,7 @@ impl FlagSettings {
             && path.exists()
         {
             let path = path.to_string_lossy();
-            let cause = cause.as_ref().map(|error| format!("\n  cause: {error}")).unwrap_or_default();
+            let cause = cause.as_ref().map_or_default(|error| format!("\n  cause: {error}"));
             report::say(&format!(
                 "warning: {path} cannot be loaded, so {consequence}{cause}\n  hint: run `litepost check --config {}` to see why",
                 quoted(&path)

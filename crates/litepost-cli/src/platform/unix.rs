@@ -179,16 +179,12 @@ fn send_signal(pid: u32, signal: Signal) -> io::Result<()> {
 
 /// Sends `KEY=value` lines to systemd, if it started this process.
 pub(crate) fn notify_service_manager(state: &str) -> io::Result<()> {
-    let unset_environment = false;
-    sd_notify::notify(unset_environment, &[NotifyState::Custom(state)])
+    sd_notify::notify(&[NotifyState::Custom(state)])
 }
 
 /// The timeout of systemd's watchdog, if it is enabled.
 pub(crate) fn watchdog_timeout() -> Option<Duration> {
-    let unset_environment = false;
-    let mut timeout_micros = 0;
-    let is_enabled = sd_notify::watchdog_enabled(unset_environment, &mut timeout_micros);
-    (is_enabled && timeout_micros > 0).then(|| Duration::from_micros(timeout_micros))
+    sd_notify::watchdog_enabled().filter(|timeout| !timeout.is_zero())
 }
 
 /// `None` if the file does not exist.

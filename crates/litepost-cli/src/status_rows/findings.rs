@@ -323,7 +323,7 @@ fn explain_blocked_topic(finding: &mut HealthFinding, rejected_event: &WaitingEv
 fn release_hint(name: &str, hold: &HeldGroup) -> String {
     let scope_flag = format!(" --{}={}", hold.scope.kind(), hints::quoted(hold.scope.name()));
     // The id by which `litepost dead replay` selects the dead letter.
-    let letter_id = hold.holding_letter.as_ref().map(|letter| format!("{} ", letter.argument)).unwrap_or_default();
+    let letter_id = hold.holding_letter.as_ref().map_or_default(|letter| format!("{} ", letter.argument));
 
     // `refusal` says why the dead letter cannot be replayed in order.
     let hint_for_oldest = match &hold.refusal {

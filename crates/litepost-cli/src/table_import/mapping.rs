@@ -82,7 +82,7 @@ pub(crate) enum ColumnRole {
 
 impl ColumnRole {
     pub(crate) fn name(self) -> String {
-        self.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
+        self.to_possible_value().map_or_default(|value| value.get_name().to_owned())
     }
 
     /// The column names that need no flag, in lower case and without underscores. The first match counts.
@@ -188,8 +188,7 @@ impl TableMapping {
         let mapping = Self {
             // The type and an example decide in which format imported rows get their `published_at`.
             published_at_type: published_at_column
-                .map(|(_, declared_type, _)| declared_type.to_ascii_uppercase())
-                .unwrap_or_default(),
+                .map_or_default(|(_, declared_type, _)| declared_type.to_ascii_uppercase()),
             published_at_example: published_at_column
                 .map_or(Ok(None), |(name, ..)| read_example_value(source, &table, name))?,
             // A name such as `run_at` only suggests that the column holds the due time.

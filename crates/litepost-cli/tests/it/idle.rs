@@ -54,7 +54,7 @@ mod system {
 
         server.psql("DROP DATABASE copy WITH (FORCE)");
         restore();
-        assert!(project.litepost(&["verify", "--remote"]).code == 1);
+        assert_eq!(project.litepost(&["verify", "--remote"]).code, 1);
         enqueue();
         relay.until_logged("has lost data");
     }

@@ -12,7 +12,7 @@ fn is_a_compose_file(text: &str) {
     // An address that nothing is fetched from; the draft is named below.
     schema.as_object_mut().unwrap().remove("$schema");
     let validator = jsonschema::options().with_draft(jsonschema::Draft::Draft201909).build(&schema).unwrap();
-    let faults: Vec<String> = validator.iter_errors(&file).map(|e| format!("{}: {e}", e.instance_path)).collect();
+    let faults: Vec<String> = validator.iter_errors(&file).map(|e| format!("{}: {e}", e.instance_path())).collect();
     assert!(faults.is_empty(), "{text}: {faults:#?}");
     // The schema sees mistakes; otherwise it would prove nothing.
     let broken: serde_json::Value = serde_yaml_ng::from_str(&text.replace("restart:", "restrat:")).unwrap();

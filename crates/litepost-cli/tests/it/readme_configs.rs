@@ -98,7 +98,7 @@ mod system {
         for block in &blocks("0.5")[..2] {
             let document: Value = toml::from_str(block).unwrap();
             let faults: Vec<String> =
-                validator.iter_errors(&document).map(|e| format!("{}: {e}", e.instance_path)).collect();
+                validator.iter_errors(&document).map(|e| format!("{}: {e}", e.instance_path())).collect();
             assert!(faults.is_empty(), "{block}: {faults:#?}");
         }
     }

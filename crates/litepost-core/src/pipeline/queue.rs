@@ -175,7 +175,7 @@ impl SendQueue {
     /// `followers`, that first one must have been taken out before.
     pub(super) fn take_group(&mut self, group_hash: u64) -> Vec<EventRef> {
         if let Some(followers) = &mut self.followers {
-            return followers.get_mut(&group_hash).map(std::mem::take).unwrap_or_default().into();
+            return followers.get_mut(&group_hash).map_or_default(std::mem::take).into();
         }
 
         self.update_index();

@@ -337,6 +337,7 @@ pub struct DeadLetter {
 
 /// What the driver must do next.
 #[derive(Clone, Debug)]
+#[expect(clippy::large_enum_variant, reason = "an action is consumed at once, and never stored")]
 pub enum PipelineAction {
     /// Connect to the destination, make it refuse older fencing tokens, read its watermark, and answer with
     /// [`super::Pipeline::opened`]. Only for destinations that keep a watermark; it precedes the first delivery, and may be repeated.

@@ -314,7 +314,7 @@ fn former_watermarks(outbox: &OutboxEvidence<'_>, lane: &LeasedLane<'_>, ledger:
         .map(|former| {
             let assignment = &former.split;
             let rows = (0..assignment.lanes).map(|index| ledger.row(outbox.epoch, former.generation, index));
-            let (watermarks, gaps) = rows.map(|row| row.map(watermark_and_gaps).unwrap_or_default()).unzip();
+            let (watermarks, gaps) = rows.map(|row| row.map_or_default(watermark_and_gaps)).unzip();
             FormerLaneWatermarks::new(assignment.clone(), watermarks).with_gaps(gaps)
         })
         .collect()

@@ -56,7 +56,7 @@ pub fn lost(outbox: &OutboxEvidence<'_>, ledger: &Ledger, log: &LogEvidence) -> 
     // partial ledger has none.
     let mut stamps = if ledger.is_partial { Vec::new() } else { ledger.stamps() };
     let outbox_record = outbox.out_of_order.filter(|_| !ledger.is_partial);
-    let kept_stamps = outbox_record.map(|record| record.compare(outbox.epoch, &stamps)).unwrap_or_default();
+    let kept_stamps = outbox_record.map_or_default(|record| record.compare(outbox.epoch, &stamps));
     let loss = DestinationLoss { lanes: lost_lanes, marks: watermarks, all_up_to: common_seq.unwrap_or_default() }
         .with_stamps(&kept_stamps);
     if loss.is_empty() {

@@ -56,6 +56,6 @@ fn text(number: u64) -> String {
 
 /// The cleaner keeps a week.
 fn cleaner(table: &str) -> litepost_inbox::Cleaner {
-    let week = Duration::from_secs(7 * 86_400);
+    let week = Duration::from_hours(7 * 24);
     litepost_inbox::Cleaner::new(&inbox(table), week, RedeliveryHorizon::new(Duration::ZERO, Duration::ZERO)).unwrap()
 }

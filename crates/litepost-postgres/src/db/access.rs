@@ -49,7 +49,7 @@ impl DatabaseAccess {
     pub(crate) fn pooled(connect: ConnectFn, server: &str, login: u64, search_path: Option<&str>) -> Self {
         // Not `set_config`, because a query would take the transaction's snapshot.
         let to_statement = |path: &str| format!("SET LOCAL search_path = {}; ", schema_literals(path).join(", "));
-        let set_search_path = search_path.map(to_statement).unwrap_or_default();
+        let set_search_path = search_path.map_or_default(to_statement);
         Self { pool: ConnectionPool::for_server(server), login, set_search_path, ..Self::with_own_pool(connect) }
     }
 

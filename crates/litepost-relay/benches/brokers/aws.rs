@@ -58,6 +58,7 @@ fn keys(server: &Moto) -> String {
 }
 
 fn config(server: &Moto) -> SdkConfig {
+    #[expect(deprecated, reason = "ring is litepost's only TLS provider")]
     let _ = rustls::crypto::ring::default_provider().install_default();
     let http = aws_smithy_http_client::Builder::new().tls_provider(Provider::Rustls(CryptoMode::Ring)).build_https();
     let key = aws_credential_types::Credentials::new("one", "two", None, None, "bench");

@@ -38,6 +38,7 @@ fn one(bench: &Bench, name: &str, key: Option<&Key>) {
 
 async fn by_hand(url: &str, backlog: &Backlog, key: Option<&Key>) {
     // Both use the provider that the relay installs.
+    #[expect(deprecated, reason = "ring is litepost's only TLS provider")]
     let _ = rustls::crypto::ring::default_provider().install_default();
     let client = Client::builder().redirect(Policy::none()).timeout(Duration::from_secs(10)).build().unwrap();
     let outbox = backlog.open();

@@ -112,7 +112,7 @@ impl Config {
         for app in sqlite_apps {
             let declared_tables = app.changes.changes.as_ref().map(|setting| &setting.value);
             let tables = declared_tables.map_or(&[][..], |DeclaredTables(tables)| tables);
-            let format = app.change_format.changes_format.as_ref().map(|setting| setting.value).unwrap_or_default();
+            let format = app.change_format.changes_format.as_ref().map_or_default(|setting| setting.value);
             let snapshots_after_gap =
                 app.change_format.snapshot_after_gap.as_ref().is_some_and(|setting| setting.value);
 

@@ -235,7 +235,7 @@ pub(crate) fn shared_files(specs: &[AppSpec], folder: &Path, problems: &mut Vec<
         for (given, is_folder) in [(spec.database_file(), false), (spec.keys.db_dir.as_ref(), true)] {
             let Some(given) = given else { continue };
             let path = real(&folder.join(&given.value));
-            let parent = path.parent().map(Path::to_path_buf).unwrap_or_default();
+            let parent = path.parent().map_or_default(Path::to_path_buf);
             let same = if is_folder {
                 folders.get(&path).or_else(|| parents.get(&path))
             } else {
@@ -273,7 +273,7 @@ pub(crate) fn patterns_apart(specs: &[AppSpec], folder: &Path, problems: &mut Ve
                 (None, Some(given)) => (given, Path::new(&given.value).join("*.db")),
                 (None, None) => continue,
             };
-            let files = PathPattern::new(folder, &path).map(|theirs| theirs.files()).unwrap_or_default();
+            let files = PathPattern::new(folder, &path).map_or_default(|theirs| theirs.files());
             if files.iter().chain([&folder.join(path)]).any(|file| pattern.covers(file)) {
                 problems.push(
                     given
@@ -304,7 +304,7 @@ pub(crate) fn targets_apart(specs: &[AppSpec], folder: &Path, problems: &mut Vec
         let Ok(text) = database_path(text) else { continue };
         let path = real(&folder.join(text));
         // Another database may stand in the folder, as long as no table of the app has its name.
-        let name = path.file_stem().map(|name| name.to_string_lossy()).unwrap_or_default();
+        let name = path.file_stem().map_or_default(|name| name.to_string_lossy());
         let among = path.extension().is_some_and(|end| end == "db")
             && folders
                 .iter()

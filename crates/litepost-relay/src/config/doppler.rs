@@ -73,8 +73,7 @@ pub(crate) fn fetch(request: &DopplerRequest) -> Result<BTreeMap<String, String>
 }
 
 async fn ask(request: &DopplerRequest, host: &str, timeout: Duration) -> Result<Vec<u8>, String> {
-    // Another provider may be installed already; either serves.
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    litepost_connect::tls::ensure_provider();
     let client = reqwest::Client::builder()
         .timeout(timeout)
         // A redirect could carry the token elsewhere.
@@ -140,7 +139,7 @@ async fn download(request: reqwest::RequestBuilder, token: &str) -> Result<Vec<u
 
     let pause_ms = response.headers().get(RETRY_AFTER).and_then(|value| retry_after(value.to_str().ok()?));
     let body = read_body(response).await.unwrap_or_default();
-    let detail = error_text(&body, token).map(|text| format!(": {text}")).unwrap_or_default();
+    let detail = error_text(&body, token).map_or_default(|text| format!(": {text}"));
 
     let reason = format!("the server returned {status}{detail}");
     Err(match status.as_u16() {

@@ -102,8 +102,8 @@ impl<'a> Route<'a> {
             destination,
             table,
             shares_cursor,
-            keys: table.map(|table| table.level.delivery.clone()).unwrap_or_default().or(&keys),
-            retry: table.map(|table| table.level.retry.clone()).unwrap_or_default().or(&retry),
+            keys: table.map_or_default(|table| table.level.delivery.clone()).or(&keys),
+            retry: table.map_or_default(|table| table.level.retry.clone()).or(&retry),
             policy,
         };
         if !target.takes_statements() {

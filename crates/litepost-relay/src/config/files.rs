@@ -151,7 +151,7 @@ impl App {
     #[must_use]
     pub fn candidates(&self) -> Vec<PathBuf> {
         match &self.outbox {
-            AppOutbox::Database(_) => self.pattern.as_ref().map(PathPattern::files).unwrap_or_default(),
+            AppOutbox::Database(_) => self.pattern.as_ref().map_or_default(PathPattern::files),
             AppOutbox::Folder(folder) => {
                 self.matching_file_stems(folder).into_iter().map(|name| folder.join(format!("{name}.db"))).collect()
             }

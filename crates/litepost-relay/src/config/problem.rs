@@ -258,5 +258,5 @@ pub fn one_line(source: &ConfigSource, problem: &ConfigProblem) -> String {
 /// `shop.db` stays `shop.db` in every message.
 #[must_use]
 pub(crate) fn folder_of(path: &Path) -> PathBuf {
-    path.parent().map(Path::to_path_buf).unwrap_or_default()
+    path.parent().map_or_default(Path::to_path_buf)
 }

@@ -123,7 +123,7 @@ pub(super) fn read(
         // Reading the key has checked the name.
         zone: time_zone.map_or(Ok(TimeZone::UTC), |setting| TimeZone::get(&setting.value.0)).ok()?,
         topic: topic.value,
-        kind: r#type.map(|setting| setting.value).unwrap_or_default(),
+        kind: r#type.map_or_default(|setting| setting.value),
         payload: payload.map_or_else(|| "{}".into(), |setting| setting.value.0),
         wait_for: wait_for.map(|setting| format!("{app}.{}", setting.value)),
         enabled: enabled.is_none_or(|setting| setting.value),

@@ -213,7 +213,7 @@ fn app(
     let pattern = spec.database_file().and_then(|given| PathPattern::new(context.folder, Path::new(&given.value)));
     super::recurring::check(spec, pattern.is_some(), &destinations, problems);
     Some(App {
-        on_copy: spec.copy.on_copy.as_ref().map(|given| given.value).unwrap_or_default(),
+        on_copy: spec.copy.on_copy.as_ref().map_or_default(|given| given.value),
         recurring: spec.recurring.clone(),
         name: spec.name.clone(),
         changes: spec.changes.clone(),

@@ -7,7 +7,7 @@ use std::cmp::Ordering;
 use croner::parser::{CronParser, FixedTimeRule, Seconds, Year};
 use croner::{CivilDateTime, Cron, CronDateTime, CronError, Resolution, Weekday};
 use jiff::tz::{AmbiguousOffset, TimeZone};
-use jiff::{SignedDuration, Timestamp, Zoned};
+use jiff::{SignedDuration, Timestamp, ZonedDateTime};
 use litepost_core::Millis;
 
 /// A parsed cron expression.
@@ -52,7 +52,8 @@ impl CronExpression {
     pub(crate) fn next_after(&self, zone: &TimeZone, after: Millis) -> Option<Millis> {
         let Self(cron) = self;
         let Millis(after_ms) = after;
-        let start = ZonedCronTime(Timestamp::from_second(after_ms.div_euclid(1_000)).ok()?.to_zoned(zone.clone()));
+        let start =
+            ZonedCronTime(Timestamp::from_second(after_ms.div_euclid(1_000)).ok()?.to_zoned_datetime(zone.clone()));
 
         let includes_start = false;
         let ZonedCronTime(occurrence) = cron.find_next_occurrence(&start, includes_start).ok()?;
@@ -81,7 +82,7 @@ impl CronExpression {
 
 /// Lets croner search with our version of jiff.
 #[derive(Clone)]
-struct ZonedCronTime(Zoned);
+struct ZonedCronTime(ZonedDateTime);
 
 impl CronDateTime for ZonedCronTime {
     fn to_civil(&self) -> CivilDateTime {
@@ -118,7 +119,7 @@ impl CronDateTime for ZonedCronTime {
         let with_offset = |offset: jiff::tz::Offset| {
             offset
                 .to_timestamp(local_time)
-                .map(|timestamp| Self(timestamp.to_zoned(zone.clone())))
+                .map(|timestamp| Self(timestamp.to_zoned_datetime(zone.clone())))
                 .map_err(invalid_date)
         };
         Ok(match zone.to_ambiguous_timestamp(local_time).offset() {

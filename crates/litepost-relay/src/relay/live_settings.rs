@@ -33,7 +33,7 @@ impl SharedLiveSettings {
 
     /// The retention and size limits to store in an outbox.
     pub(super) fn stored_settings(&self, outbox: &(impl AsRef<OsStr> + ?Sized)) -> StoredSettings {
-        self.0.lock().get(outbox.as_ref()).map(|settings| settings.stored.clone()).unwrap_or_default()
+        self.0.lock().get(outbox.as_ref()).map_or_default(|settings| settings.stored.clone())
     }
 
     /// Everything that opening the file `path` puts into effect.

@@ -117,8 +117,7 @@ impl RenameDetector {
             headers: (!destination.headers.is_empty()).then(|| destination.header_filter()),
             configured_names: app_destinations.map(|other| Arc::clone(&other.name)).collect(),
             config_flag: config_path
-                .map(|config_path| format!(" --config {}", quoted(&config_path.to_string_lossy())))
-                .unwrap_or_default(),
+                .map_or_default(|config_path| format!(" --config {}", quoted(&config_path.to_string_lossy()))),
         }
     }
 

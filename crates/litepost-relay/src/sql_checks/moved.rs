@@ -273,7 +273,7 @@ async fn read_predecessor_rows(
             epoch,
             destination: predecessor.destination().to_owned(),
         };
-        let mut rows = ledger_rows(&*factory, &selector).await?;
+        let mut rows = ledger_rows(factory, &selector).await?;
 
         // An earlier or later destination may have had the same name.
         rows.retain(|row| predecessor.wrote((epoch, row.generation)));

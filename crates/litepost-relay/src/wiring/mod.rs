@@ -61,7 +61,7 @@ impl Config {
             let mut source =
                 source(self, file, changes.filter(|declared| applies_defaults || !declared.tables.is_empty()));
             if applies_defaults {
-                source.live.stored.keep_ms.get_or_insert(Some(litepost::aside::DEFAULT_RETAIN_UNROUTED_MS));
+                source.live.stored.keep_ms.get_or_insert(Some(litepost_store::routing::DEFAULT_RETAIN_UNROUTED_MS));
             }
             source
         };
@@ -134,11 +134,11 @@ fn source(config: &Config, file: &OutboxFile, changes: Option<CaptureDeclaration
     }
     let app = config.apps.iter().find(|app| app.name == file.app);
     let live = LiveSettings {
-        stored: app.map(stored).unwrap_or_default(),
-        recurring: app.map(|app| app.recurring.clone()).unwrap_or_default(),
+        stored: app.map_or_default(stored),
+        recurring: app.map_or_default(|app| app.recurring.clone()),
         changes,
     };
-    let (on_copy, sleep_ms) = app.map(|app| (app.on_copy, app.file_sleep_ms)).unwrap_or_default();
+    let (on_copy, sleep_ms) = app.map_or_default(|app| (app.on_copy, app.file_sleep_ms));
     let outbox = OutboxConfig {
         location: file.location.clone(),
         may_be_missing: file.table.is_some(),

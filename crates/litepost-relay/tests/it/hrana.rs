@@ -385,6 +385,7 @@ mod system {
     #[tokio::test(flavor = "multi_thread")]
     async fn a_real_tursodb_finds_the_event_that_breaks_a_deferred_constraint() {
         // The client below may be made before the relay's.
+        #[expect(deprecated, reason = "ring is litepost's only TLS provider")]
         let _ = rustls::crypto::ring::default_provider().install_default();
         let server = Turso::start();
         let mut desk = Desk::new();

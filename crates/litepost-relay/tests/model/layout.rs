@@ -157,7 +157,7 @@ impl Layout {
                 } else {
                     destination.ordering.as_str()
                 },
-                destination.priority.map(|topic| format!("priority = ['{}']", TOPICS[topic])).unwrap_or_default()
+                destination.priority.map_or_default(|topic| format!("priority = ['{}']", TOPICS[topic]))
             )
             .unwrap();
         }

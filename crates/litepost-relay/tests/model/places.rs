@@ -139,7 +139,7 @@ impl SinkFactory for Factory {
 
     fn capabilities(&self) -> SinkCapabilities {
         let per_event = matches!(self.slot, 1 | 2).then_some(PerEventSettings { parallel: 3, limits_time: false });
-        SinkCapabilities { per_event, ..self.wrapped_factory().map(|real| real.capabilities()).unwrap_or_default() }
+        SinkCapabilities { per_event, ..self.wrapped_factory().map_or_default(|real| real.capabilities()) }
     }
 
     fn connect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Box<dyn Sink>, Unavailable>> {

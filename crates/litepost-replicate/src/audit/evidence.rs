@@ -231,7 +231,7 @@ fn may_have_been_reset(
     may_be_renamed: bool,
 ) -> rusqlite::Result<bool> {
     // Old rows often have the default anyway.
-    let newest_first = table.visible_rowid_name().map(|rowid| format!("ORDER BY {rowid} DESC")).unwrap_or_default();
+    let newest_first = table.visible_rowid_name().map_or_default(|rowid| format!("ORDER BY {rowid} DESC"));
     let column = quote(&table.columns[column_index].name);
     let table = quote(&table.name);
     let sql = format!(

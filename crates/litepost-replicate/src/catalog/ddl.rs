@@ -107,8 +107,7 @@ pub(super) fn virtual_table_module(sql: &str) -> String {
         .iter()
         .skip_while(|word| !word.is_keyword("USING"))
         .nth(1)
-        .map(|name| name.unquoted_name().to_ascii_lowercase())
-        .unwrap_or_default()
+        .map_or_default(|name| name.unquoted_name().to_ascii_lowercase())
 }
 
 /// Whether the body of a `CREATE TRIGGER` statement inserts into, updates or deletes from `table`.

@@ -216,7 +216,7 @@ impl CaptureTriggerBuilder<'_> {
             return format!("({value})");
         }
 
-        let declared_type = column.map(|column| column.declared.to_ascii_uppercase()).unwrap_or_default();
+        let declared_type = column.map_or_default(|column| column.declared.to_ascii_uppercase());
         if declared_type.starts_with("BOOL") || declared_type.replace(' ', "") == "TINYINT(1)" {
             let spellings = "WHEN 't' THEN 1 WHEN 'true' THEN 1 WHEN 'f' THEN 0 WHEN 'false' THEN 0";
             format!("(iif(typeof({value}) = 'integer', {value}, CASE lower({value}) {spellings} ELSE {value} END), 1)")

@@ -398,7 +398,7 @@ pub(super) fn initial_layout(
         source: table.name.clone(),
         created: is_created_by_litepost,
         overwrote: schema.overwrite,
-        types: record.map(|record| record.types.clone()).unwrap_or_default(),
+        types: record.map_or_default(|record| record.types.clone()),
         adopted: adopted_oid,
         ..TableRecord::default()
     };

@@ -111,7 +111,7 @@ impl TableRecord {
 
     /// SQL that tests whether a stored record has this one's origin and epoch, which are the first fields of its JSON.
     fn owner_condition(&self, server: &ServerProfile) -> String {
-        let epoch = self.epoch.map(|epoch| format!("\"epoch\":{epoch},")).unwrap_or_default();
+        let epoch = self.epoch.map_or_default(|epoch| format!("\"epoch\":{epoch},"));
         let json_prefix = format!("{{\"origin\":{},{epoch}\"source\":", serde_json::json!(self.origin));
         format!("substr(record, 1, {}) = {}", json_prefix.chars().count(), server.text_literal(&json_prefix))
     }

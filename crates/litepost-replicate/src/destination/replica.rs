@@ -115,12 +115,8 @@ impl SqlReplica {
     fn explain_failure(&mut self, WriteFailure { fault, row }: WriteFailure) -> Error {
         match (fault, row) {
             (StepFault::Rejected { code, message, context }, Some((table, key))) => {
-                let column = self
-                    .layouts
-                    .tables
-                    .get(&table)
-                    .map(|layout| blamed_columns(layout, &code, &context))
-                    .unwrap_or_default();
+                let column =
+                    self.layouts.tables.get(&table).map_or_default(|layout| blamed_columns(layout, &code, &context));
                 Error::Unfit { table, key, column, reason: format!("the target refused the row: {message} ({code})") }
             }
             (fault @ StepFault::Rejected { .. }, None) => refused(

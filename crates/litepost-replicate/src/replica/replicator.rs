@@ -136,7 +136,7 @@ impl Replicator {
         let read_outcome = self.source.read_next(&mut session.state, self.rows_per_read, read_to_log_end)?;
         let Some(mut batch) = self.accept_read(read_outcome, &session.state) else {
             // After a change that could not be traced to its row, the session's state may be ahead of the target.
-            self.session = Some(session).filter(|_| self.tables_to_recopy.is_empty());
+            self.session = self.tables_to_recopy.is_empty().then_some(session);
             return Ok(false);
         };
 

@@ -61,8 +61,7 @@ impl SourceShape {
             copy_stamp: captured_schema
                 .tables
                 .get(&table.name)
-                .map(|captured_table| copy_stamp(table, captured_table.generation))
-                .unwrap_or_default(),
+                .map_or_default(|captured_table| copy_stamp(table, captured_table.generation)),
             installation: captured_schema
                 .tables
                 .get(&table.name)

@@ -409,7 +409,7 @@ impl<'a> ReplicaVerifier<'a> {
                 &*self.source.unchecked_transaction()?,
                 |seq, table, encoded_key| {
                     // Triggers have several spellings for a key. Encoding it again gives the one that lookups use.
-                    let key = key::decode(encoded_key).map(|key| key::encode(&key)).unwrap_or_default();
+                    let key = key::decode(encoded_key).map_or_default(|key| key::encode(&key));
                     tx.prepare_cached("INSERT OR REPLACE INTO logged VALUES (?1, ?2, ?3)")?
                         .execute((table, key, seq))?;
                     Ok(ControlFlow::Continue(()))

@@ -21,7 +21,7 @@ use crate::shared::message::MessageEncoder;
 use crate::sink::{Batch, Sink};
 
 /// Stands for no limit on the wait for a pass.
-const YEAR: Duration = Duration::from_secs(365 * 86_400);
+const YEAR: Duration = Duration::from_hours(365 * 24);
 
 /// One connection of the destination.
 pub(super) struct HttpSink {

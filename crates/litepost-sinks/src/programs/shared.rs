@@ -121,7 +121,7 @@ impl SharedProgramSink {
     async fn submit_events(&self, events: Vec<EventRef>) -> BatchOutcomes {
         let (reply, reply_receiver) = oneshot::channel();
         // The tables of a `db_dir` are delivered in order. The program must not wait for those that have drained.
-        let finished_tables = self.table_gate.as_ref().map(|gate| gate.finished_tables()).unwrap_or_default();
+        let finished_tables = self.table_gate.as_ref().map_or_default(|gate| gate.finished_tables());
 
         // A request that cannot be queued is dropped with its `reply`.
         let _ = self.request_sender.send(ProgramRequest {

@@ -95,5 +95,5 @@ impl<'t> Subquery<'t> {
 
 /// The name that a select item or a path ends with, in lower case. Empty if there is none.
 fn trailing_name(tokens: Tokens<'_>) -> String {
-    tokens.last().filter(|last| is_name(last)).map(|last| unquoted(last).to_lowercase()).unwrap_or_default()
+    tokens.last().filter(|last| is_name(last)).map_or_default(|last| unquoted(last).to_lowercase())
 }

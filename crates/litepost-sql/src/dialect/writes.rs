@@ -337,7 +337,7 @@ impl WritesParser {
 
     /// Records the parameters that a CALL passes, as if the procedure's arguments were columns.
     fn parse_call_arguments(&mut self, tokens: Tokens<'_>) {
-        let arguments = split_bracketed_list(tokens, "(").map(|(items, _)| items).unwrap_or_default();
+        let arguments = split_bracketed_list(tokens, "(").map_or_default(|(items, _)| items);
         for (index, argument) in arguments.into_iter().enumerate() {
             match argument {
                 // `name => value` or `name := value`.

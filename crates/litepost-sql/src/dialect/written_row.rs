@@ -49,7 +49,7 @@ pub fn written_row(sql: &str, dialect: Dialect) -> Option<WrittenRow> {
     }
 
     // In `schema.table`, names and dots alternate.
-    let qualifier_count = rest.chunks_exact(2).take_while(|pair| pair[1].token.text == ".").count();
+    let qualifier_count = rest.as_chunks::<2>().0.iter().take_while(|pair| pair[1].token.text == ".").count();
     let (table_name, rest) = rest.split_at_checked(2 * qualifier_count + 1)?;
     if !table_name.iter().step_by(2).all(is_name) {
         return None;

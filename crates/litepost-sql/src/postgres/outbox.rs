@@ -46,7 +46,7 @@ impl PostgresAddress {
         let user = address.config.get_user().filter(|user| !user.is_empty());
         let name = format!(
             "postgres://{}{}/{}",
-            user.map(|user| format!("{user}@")).unwrap_or_default(),
+            user.map_or_default(|user| format!("{user}@")),
             address.server_list(),
             address.config.get_dbname().or(user).unwrap_or_default()
         );

@@ -92,7 +92,7 @@ impl TlsOptions {
 
     /// The driver's connector. It writes to `record` during a handshake.
     pub(super) fn build_connector(&self, record: Arc<HandshakeRecord>) -> Result<MakeRustlsConnect, String> {
-        let provider = Arc::new(crypto::ring::default_provider());
+        let provider = Arc::new(litepost_connect::tls::provider());
         let uses_tls = self.mode != TlsMode::Disable;
 
         // `configured_root_cert` is `connection.tls_root_cert`. It overrides `root_cert`, the URL's `sslrootcert`.

@@ -36,9 +36,8 @@ impl EventPreview {
     /// Previews a dead letter. One that has used up its attempts keeps the limit that applied to it.
     pub fn of_dead(snapshot: &dyn Snapshot, row: &DeadSummary, max_attempts: Option<u32>) -> Result<Self, StoreError> {
         let letter_and_size = snapshot.dead_letter(row.dead_id, PREVIEW_READ_BYTES)?;
-        let payload_start = letter_and_size
-            .map(|(letter, total_bytes)| preview_payload(&letter.payload, total_bytes))
-            .unwrap_or_default();
+        let payload_start =
+            letter_and_size.map_or_default(|(letter, total_bytes)| preview_payload(&letter.payload, total_bytes));
 
         let own_max_attempts = snapshot.whole_error(row.dead_id)?.and_then(|error| split_attempt_limit(&error).1);
         let attempt_limit = match own_max_attempts {

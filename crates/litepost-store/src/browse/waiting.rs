@@ -206,8 +206,8 @@ fn read_waiting_event(snapshot: &dyn Snapshot, group: BlockedKey) -> Result<Wait
     Ok(WaitingEvent {
         destination: group.destination,
         seq: if has_events { group.first } else { Seq::ZERO },
-        kind: event_with_id.as_ref().map(|event| event.kind.clone()).unwrap_or_default(),
-        id: event_with_id.map(|event| event.id).unwrap_or_default(),
+        kind: event_with_id.as_ref().map_or_default(|event| event.kind.clone()),
+        id: event_with_id.map_or_default(|event| event.id),
         topic: envelope
             .as_ref()
             .map(|event| event.topic.to_string())

@@ -250,7 +250,7 @@ impl Operator {
 /// The lanes, generations and positions that the destination confirmed in an earlier epoch. Empty once it has confirmed
 /// an event in this one.
 fn confirmed_in_earlier_epoch(snapshot: &dyn Snapshot, destination: &str) -> Result<Vec<(u32, i64, Seq)>, StoreError> {
-    Ok(LaneHistory::read(snapshot, destination)?.carried_over().map(EpochCarryover::confirmed).unwrap_or_default())
+    Ok(LaneHistory::read(snapshot, destination)?.carried_over().map_or_default(EpochCarryover::confirmed))
 }
 
 /// Removes the stop that a loss has caused, so that `status` no longer asks for a decision. The relay checks the ledger again.

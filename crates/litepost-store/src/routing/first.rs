@@ -86,7 +86,7 @@ pub(super) fn initial_routes(
         }
         filter.topics = TopicFilter::parse(initial_patterns).map_err(|_| BAD_SETTING)?;
 
-        let profile = config.map(|config| config.profile.clone()).unwrap_or_default();
+        let profile = config.map_or_default(|config| config.profile.clone());
         let route = LaneRoute::new(filter, lane, seqs_before_route);
         initial_routes.push(LaneRoute { is_new: must_queue_older_events, profile, ..route });
     }

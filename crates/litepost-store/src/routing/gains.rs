@@ -199,7 +199,7 @@ pub(super) fn require_movable(
             Some(reader) => HoldingLetter::find(&*reader, name, assignment, lane_view.lane.lane, group)?,
             None => None,
         };
-        let id_arg = holding_letter.map(|letter| format!("{} ", letter.argument)).unwrap_or_default();
+        let id_arg = holding_letter.map_or_default(|letter| format!("{} ", letter.argument));
         return Err(StoreError::Refused {
             message: format!(
                 "{name} holds {group} behind a dead letter, and moving its table or topic would release it; run \

@@ -87,7 +87,7 @@ impl DeadPageQuery {
 
     /// The link to a page of this list.
     fn link(&self, same_error_as: Option<i64>, before: Option<i64>) -> String {
-        let [group, before] = [same_error_as, before].map(|id| id.map(|id| id.to_string()).unwrap_or_default());
+        let [group, before] = [same_error_as, before].map(|id| id.map_or_default(|id| id.to_string()));
         let mut fields = self.fields();
         fields.extend([("done", self.done.as_str()), ("same_error_as", group.as_str()), ("before", before.as_str())]);
         outbox_url("/dead", self.file, &fields)
@@ -249,7 +249,7 @@ fn table(query: &DeadPageQuery, letters: &[DeadSummary], previews: &[EventPrevie
 /// The forms that replay or discard everything that matches, on all pages. `label` follows the verb on their buttons.
 fn bulk(query: &DeadPageQuery, same_error_as: Option<i64>, label: &str) -> Markup {
     let (file, limit) = (query.file.to_string(), LIMIT_MAX.to_string());
-    let group = same_error_as.map(|id| id.to_string()).unwrap_or_default();
+    let group = same_error_as.map_or_default(|id| id.to_string());
     let mut hidden = query.fields();
     hidden.extend([
         ("file", file.as_str()),

@@ -47,7 +47,7 @@ async fn events(
 ) -> Result<Markup, ErrorPage> {
     query.limit.get_or_insert(PAGE);
     let (search, file) = (query.search()?, query.file);
-    let routing = admin.shown.sources().get(file).map(|source| Arc::clone(&source.routing)).unwrap_or_default();
+    let routing = admin.shown.sources().get(file).map_or_default(|source| Arc::clone(&source.routing));
     let running = RunningCalls::capture(&admin.shown);
     let read = move |snapshot: &dyn Snapshot| {
         let results = litepost_store::search::search(snapshot, &search)?;
@@ -141,7 +141,7 @@ async fn event(
     let seq = crate::events::position(&admin, file, name).await?;
     let read = move |snapshot: &dyn Snapshot| litepost_store::search::body(snapshot, Seq(seq), SHOWN_BYTES_MAX);
     let body = admin.read(file, read).await?;
-    let routing = admin.shown.sources().get(file).map(|source| Arc::clone(&source.routing)).unwrap_or_default();
+    let routing = admin.shown.sources().get(file).map_or_default(|source| Arc::clone(&source.routing));
     let journeys = admin.read(file, move |snapshot| operations::journeys(snapshot, Seq(seq), &routing)).await?;
     let journeys = RunningCalls::capture(&admin.shown).mark_running(file, Seq(seq), journeys);
     let Some(body) = body else { return gone(seq, file, &journeys) };
@@ -152,10 +152,10 @@ async fn event(
         ("Key", event.key.clone().unwrap_or_default()),
         ("Type", event.kind.clone()),
         ("Written", when(event.created_at.0)),
-        ("Version", body.version.map(|version| version.to_string()).unwrap_or_default()),
+        ("Version", body.version.map_or_default(|version| version.to_string())),
         ("Source", body.source.clone().unwrap_or_default()),
-        ("Deliver after", body.deliver_after.map(|at| when(at.0)).unwrap_or_default()),
-        ("Expires", body.expires_at.map(|at| when(at.0)).unwrap_or_default()),
+        ("Deliver after", body.deliver_after.map_or_default(|at| when(at.0))),
+        ("Expires", body.expires_at.map_or_default(|at| when(at.0))),
         ("Headers", body.headers.clone().unwrap_or_default()),
     ];
     Ok(page(

@@ -35,7 +35,7 @@ pub(super) async fn render_section(admin: &AdminState) -> Markup {
         match render_outbox_rows(admin, file_index).await {
             Ok(outbox_rows) => rows.extend(outbox_rows),
             Err(error) => {
-                errors.push(format!("The recurring events of {} cannot be read: {}", outbox.location, error.message))
+                errors.push(format!("The recurring events of {} cannot be read: {}", outbox.location, error.message));
             }
         }
     }
@@ -74,7 +74,7 @@ async fn render_outbox_rows(admin: &AdminState, file_index: usize) -> Result<Vec
 
 /// The delivery badges of the event at `seq`, and a link while it has a page.
 async fn render_last_event(admin: &AdminState, file_index: usize, seq: Seq) -> Result<Markup, ApiError> {
-    let routing = admin.shown.sources().get(file_index).map(|outbox| Arc::clone(&outbox.routing)).unwrap_or_default();
+    let routing = admin.shown.sources().get(file_index).map_or_default(|outbox| Arc::clone(&outbox.routing));
     let read_event = move |snapshot: &dyn Snapshot| {
         let is_stored = snapshot.envelope(seq)?.is_some();
         let delivery_histories = journeys(snapshot, seq, &routing)?;

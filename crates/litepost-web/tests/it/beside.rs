@@ -16,6 +16,7 @@ use litepost_web::{AccessToken, AdminListener, AdminState, ConfigView, MetricsRe
 pub(crate) fn recorder() -> MetricsRecorder {
     static ONE: OnceLock<MetricsRecorder> = OnceLock::new();
     ONE.get_or_init(|| {
+        #[expect(deprecated, reason = "ring is litepost's only TLS provider")]
         let _ = rustls::crypto::ring::default_provider().install_default();
         MetricsRecorder::install(None).unwrap()
     })

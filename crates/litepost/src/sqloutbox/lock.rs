@@ -17,6 +17,7 @@ use crate::platform;
 pub const LOCK_FILE: &str = ".sqloutbox.lock";
 
 /// The modification time of a lock file that litepost creates: the year 2000, before any queue.
+#[expect(clippy::duration_suboptimal_units, reason = "it is a Unix time")]
 const NEVER_STARTED: Duration = Duration::from_secs(946_684_800);
 
 type TryLockFn = fn(&File) -> Result<(), TryLockError>;

@@ -261,7 +261,7 @@ fn is_old_queue(path: &Path) -> bool {
 pub(super) fn print_reports(out: &mut BufferedStdout, looked: &[ConnectionReport]) -> Result<(), CommandError> {
     out.line("\nWhat a relay would do (nothing was changed):")?;
     for place in looked {
-        let kind = place.kind.map(|kind| format!(" ({kind})")).unwrap_or_default();
+        let kind = place.kind.map_or_default(|kind| format!(" ({kind})"));
         let nothing = place.findings.iter().all(|finding| finding.kind == FindingKind::Found);
         let word = match (place.reachable, nothing) {
             (true, true) => ": nothing to do",

@@ -103,7 +103,7 @@ fn inspect_sqlite_contents(
 
 /// The `on_copy` of the app that has `file`.
 pub(super) fn on_copy_setting(config: &Config, file: &OutboxFile) -> OnCopy {
-    config.apps.iter().find(|app| app.name == file.app).map(|app| app.on_copy).unwrap_or_default()
+    config.apps.iter().find(|app| app.name == file.app).map_or_default(|app| app.on_copy)
 }
 
 /// The obstacles that any store can have: the outbox is a copy, or a destination's configured lanes conflict with

@@ -310,8 +310,7 @@ fn report_outcomes(
             .iter()
             .zip(prepared_tables)
             .find(|(other, _)| other.name == replica.name)
-            .map(|(_, tables)| tables.clone())
-            .unwrap_or_default();
+            .map_or_default(|(_, tables)| tables.clone());
 
         // After a cutover, the target can differ although every change was applied.
         let is_caught_up = drained == DrainOutcome::Everything;

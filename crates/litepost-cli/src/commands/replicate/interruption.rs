@@ -77,8 +77,7 @@ fn repeat_hint(command: &ReplicateCommand) -> String {
     let words: Vec<String> =
         arguments.filter(|argument| Some(argument) != secret_target).map(|argument| quoted(&argument)).collect();
 
-    let condition =
-        secret_target.map(|_| format!("set {TARGET_VARIABLE} to the target's URL and ")).unwrap_or_default();
+    let condition = secret_target.map_or_default(|_| format!("set {TARGET_VARIABLE} to the target's URL and "));
     format!("to finish it, {condition}run `litepost {}`", words.join(" "))
 }
 

@@ -148,7 +148,7 @@ impl Supervisor {
         let (sender, events) = mpsc::channel();
         listen_for_signals(sender.clone())?;
 
-        let invoked_name = || std::env::args_os().next().map(PathBuf::from).unwrap_or_default();
+        let invoked_name = || std::env::args_os().next().map_or_default(PathBuf::from);
         Ok(Self {
             executable: std::env::current_exe().unwrap_or_else(|_| invoked_name()),
             sender,

@@ -86,7 +86,7 @@ fn describe_row(StuckRow { database, row, is_shared }: &StuckRow) -> String {
         (_, 0) => format!("stuck at row {}", row.seq),
         (_, attempts) => format!("stuck at row {} after {}", row.seq, output::count(attempts, "attempt")),
     };
-    let error = row.error.as_ref().map(|error| format!(": {error}")).unwrap_or_default();
+    let error = row.error.as_ref().map_or_default(|error| format!(": {error}"));
     let subject = match &row.destination {
         Some(destination) => output::outbox_prefix(&file, has_several_outboxes()) + destination,
         None => file.clone(),

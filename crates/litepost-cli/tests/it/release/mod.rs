@@ -7,8 +7,8 @@ mod fourth;
 mod http;
 mod interfaces;
 mod ninth;
-mod rust_names;
 mod older_formats;
+mod rust_names;
 mod second;
 #[cfg(feature = "failpoints")]
 mod sixth;

@@ -140,7 +140,7 @@ fn every_example_loads_without_a_warning_and_fits_the_schema() {
         let text = std::fs::read_to_string(&path).unwrap();
         let document: serde_json::Value = toml::from_str(&text).unwrap();
         let faults: Vec<String> =
-            validator.iter_errors(&document).map(|e| format!("{}: {e}", e.instance_path)).collect();
+            validator.iter_errors(&document).map(|e| format!("{}: {e}", e.instance_path())).collect();
         assert!(faults.is_empty(), "{}: {faults:#?}", path.display());
     }
     assert!(count >= 3, "only {count} examples");

@@ -41,7 +41,7 @@ async fn sqlite_affinity_drops_no_digit_before_or_after_ddl() {
             ("v DOUBLE)", BindValue::Integer((1 << 53) + 1), None),
             ("v TEXT)", text("007"), Some("007")),
             // A server's SQLite may write only 15 digits.
-            ("v TEXT)", BindValue::Real(0.1 + 0.2), Some("0.30000000000000004").filter(|_| target.kind() == "sqlite")),
+            ("v TEXT)", BindValue::Real(0.1 + 0.2), (target.kind() == "sqlite").then_some("0.30000000000000004")),
         ] {
             target.sql(&format!("DROP TABLE IF EXISTS stock; CREATE TABLE stock ({column}"));
             let code = send(&mut desk, INSERT, std::slice::from_ref(&value)).await;

@@ -151,6 +151,6 @@ fn create_index_sql(index: &Index, name: &str, table: &str) -> String {
         with_collation(&sql, &part.collation) + if part.descending { " DESC" } else { "" }
     });
     let unique = if index.unique { "UNIQUE " } else { "" };
-    let predicate = index.predicate.as_ref().map(|sql| format!(" WHERE {sql}")).unwrap_or_default();
+    let predicate = index.predicate.as_ref().map_or_default(|sql| format!(" WHERE {sql}"));
     format!("CREATE {unique}INDEX {} ON {table} ({}){predicate}", quote(name), parts.collect::<Vec<_>>().join(", "))
 }

@@ -31,7 +31,7 @@ use crate::table::{SourceRow, SourceValue};
 const GUARD_FAILED_MESSAGE: &str = "litepost: the ledger has moved";
 
 /// The time allowed for a statement that works on a whole table.
-const WHOLE_TABLE_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
+const WHOLE_TABLE_TIMEOUT: Duration = Duration::from_hours(6);
 
 /// How long a server lets a transaction be silent before it releases the locks. A longer `timeout` extends it.
 #[cfg(any(feature = "mysql", feature = "postgres"))]

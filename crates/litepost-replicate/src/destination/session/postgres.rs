@@ -146,7 +146,7 @@ fn to_step_fault(error: &tokio_postgres::Error) -> StepFault {
             column_and_value.split(": ").next()
         });
         let key_columns = error.detail().and_then(|detail| detail.strip_prefix("Key (")?.split(")=").next());
-        *context = error.column().or(copy_column).or(key_columns).map(|name| format!("\"{name}\"")).unwrap_or_default();
+        *context = error.column().or(copy_column).or(key_columns).map_or_default(|name| format!("\"{name}\""));
     }
     fault
 }

@@ -60,7 +60,7 @@ impl ColumnCodec {
         // A number for "never" need not be in the unit of the others.
         let first_sample = samples.iter().find(|sample| !means_never(sample)).or(samples.first());
 
-        let candidates = first_sample.map(|sample| self.candidate_forms(sample)).unwrap_or_default();
+        let candidates = first_sample.map_or_default(|sample| self.candidate_forms(sample));
         for form in [recorded_form.cloned(), None].into_iter().chain(candidates.into_iter().map(Some)) {
             self.key_form = form;
             if samples.iter().all(|value| self.encode(value).is_ok()) {

@@ -168,7 +168,11 @@ pub(super) fn tls(settings: &Settings) -> Result<ClientConfig, Unavailable> {
     } else {
         litepost_connect::tls::machine_roots()
     };
-    let config = ClientConfig::builder().with_root_certificates(roots);
+    let builder = ClientConfig::builder_with_provider(litepost_connect::tls::provider().into());
+    let config = builder
+        .with_safe_default_protocol_versions()
+        .map_err(|error| failed(error.to_string()))?
+        .with_root_certificates(roots);
     let Some((cert, key)) = &settings.tls_client else { return Ok(config.with_no_client_auth()) };
     let private = PrivateKeyDer::from_pem_file(key).map_err(|e| failed(format!("{}: {e}", key.display())))?;
     config.with_client_auth_cert(certificates(cert)?, private).map_err(|e| failed(format!("{}: {e}", cert.display())))

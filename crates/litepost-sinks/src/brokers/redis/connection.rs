@@ -195,7 +195,7 @@ pub(super) async fn claim(
     let [id, events @ ..] = rest else { return Err(strange(settings, &answer)) };
     let reached: i64 = first.parse().map_err(|_| strange(settings, &answer))?;
     let events: HashMap<i64, &str> =
-        events.chunks_exact(2).filter_map(|pair| Some((pair[0].parse().ok()?, pair[1].as_str()))).collect();
+        events.as_chunks::<2>().0.iter().filter_map(|pair| Some((pair[0].parse().ok()?, pair[1].as_str()))).collect();
     let newest = events.iter().max_by_key(|(seq, _)| **seq).map(|(seq, id)| (*seq, *id));
     let known = (!id.is_empty()).then_some((reached, id.as_str()));
     for (seq, id) in known.into_iter().chain(newest) {
@@ -233,7 +233,7 @@ async fn inherit(
     let gaps =
         super::gaps::read(settings, connection, &state_of(&earlier, context.generation, context.lane.index)).await?;
     // The first pair is the watermark.
-    for (at, pair) in answer.chunks_exact(2).enumerate() {
+    for (at, pair) in answer.as_chunks::<2>().0.iter().enumerate() {
         let Some(seq) = pair[0].parse().ok().filter(|seq| *seq > context.acked).map(Seq) else { continue };
         let event = context.log.event(seq).await.map_err(|e| unreadable(&e))?;
         match event.filter(|event| *event.id == *pair[1]) {
@@ -307,7 +307,7 @@ async fn former(
             }
             marks.push(Seq(reached));
             if before.counts {
-                all.alone.extend(events.chunks_exact(2).filter_map(|pair| pair[0].parse().ok().map(Seq)));
+                all.alone.extend(events.as_chunks::<2>().0.iter().filter_map(|pair| pair[0].parse().ok().map(Seq)));
             }
         }
         if before.counts {

@@ -103,9 +103,7 @@ impl ServerInfo {
         let original_row: Option<Row> = conn.query_first(format!("SELECT {}", names.join(", "))).await?;
         let mut apply_settings = Vec::new();
         let mut restore_settings = Vec::new();
-        for ((name, required_value), original_value) in
-            settings.iter().zip(original_row.map(Row::unwrap).unwrap_or_default())
-        {
+        for ((name, required_value), original_value) in settings.iter().zip(original_row.map_or_default(Row::unwrap)) {
             let original_value = to_sql_literal(&original_value);
             let is_unchanged_charset = required_value.starts_with("'utf8mb4") && *required_value == original_value;
             if !is_unchanged_charset {

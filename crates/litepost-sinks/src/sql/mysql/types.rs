@@ -83,7 +83,7 @@ pub(super) fn held(row: &[BindValue]) -> TargetColumn {
 
 fn timestamp(text: &str) -> Result<String, String> {
     let at = moment("MySQL", text)?;
-    Ok(at.to_zoned(TimeZone::UTC).strftime("%Y-%m-%d %H:%M:%S%.6f").to_string())
+    Ok(at.to_zoned_datetime(TimeZone::UTC).strftime("%Y-%m-%d %H:%M:%S%.6f").to_string())
 }
 
 #[cfg(test)]

@@ -107,7 +107,7 @@ pub(super) fn encode(value: &BindValue, ty: &Type, position: usize) -> Result<En
         BindValue::Timestamp(t) if [Type::TIMESTAMP, Type::TIMESTAMPTZ, Type::UNKNOWN].contains(ty) => {
             let at = moment("PostgreSQL", t).map_err(wrong)?;
             let form = if *ty == Type::TIMESTAMP { "%Y-%m-%d %H:%M:%S%.6f" } else { "%Y-%m-%d %H:%M:%S%.6f+00" };
-            Ok(EncodedValue::Text(at.to_zoned(TimeZone::UTC).strftime(form).to_string()))
+            Ok(EncodedValue::Text(at.to_zoned_datetime(TimeZone::UTC).strftime(form).to_string()))
         }
         BindValue::Timestamp(t) if [Type::DATE, Type::TIME, Type::TIMETZ].contains(ty) => {
             Err(wrong(format!("the type {ty} would store only part of {t}; send that part as text")))

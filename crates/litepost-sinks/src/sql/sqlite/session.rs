@@ -368,7 +368,7 @@ impl SqliteSession {
         let Some(state) = &self.ledger else { return Ok(()) };
         let read = state.read();
         let rows = statements::query(&self.db, (&read.sql, read.values)).map_err(|e| errors::unavailable(&e))?;
-        let found = rows.first().map(|row| LedgerMark::read(row)).unwrap_or_default();
+        let found = rows.first().map_or_default(|row| LedgerMark::read(row));
         if found == *state.mark() { Ok(()) } else { Err(state.explain(&found)) }
     }
 

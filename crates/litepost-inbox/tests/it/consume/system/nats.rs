@@ -78,7 +78,7 @@ impl Broker for Jetstream {
             let message = message.unwrap();
             let headers = message.headers.clone().unwrap();
             assert!(headers.get("litepost-dead-letter-reason").is_some());
-            ids.push(headers.get("litepost-id").map(ToString::to_string).unwrap_or_default());
+            ids.push(headers.get("litepost-id").map_or_default(ToString::to_string));
         }
         ids
     }

@@ -40,6 +40,7 @@ pub(super) struct Observation {
 
 /// TLS with `certificate`, which is also the one that a client may present.
 pub(super) fn server_config(certificate: &Certificate) -> Arc<ServerConfig> {
+    #[expect(deprecated, reason = "ring is litepost's only TLS provider")]
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let cert = CertificateDer::from_pem_file(certificate.cert()).unwrap();
     let mut roots = RootCertStore::empty();
