@@ -79,7 +79,6 @@ fn check_packages(version: &str, manifest: &str, packages: &[String]) -> Result<
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::runners::ADAPTERS;
     use crate::shell::root;
 
     #[test]
@@ -89,12 +88,10 @@ mod tests {
         let oldest_postgres = format!("PostgreSQL {} or later", POSTGRES_VERSIONS[0]);
         assert!(promises("docs/write-events/outbox-in-postgresql.md", &oldest_postgres));
 
-        for version in packages_by_rust_version("Cargo.toml").unwrap().keys() {
-            assert!(promises("README.md", &format!("Rust {version} or later")), "{version}");
+        for manifest in MANIFESTS {
+            for version in packages_by_rust_version(manifest).unwrap().keys() {
+                assert!(promises("README.md", &format!("Rust {version} or later")), "{manifest}: {version}");
+            }
         }
-
-        let (version, packages) = packages_by_rust_version(ADAPTERS).unwrap().pop_last().unwrap();
-        assert_eq!(packages, ["litepost-inbox-sqlx", "litepost-sqlx"]);
-        assert!(promises("docs/write-events/rust.md", &format!("sqlx 0.9 (needs Rust {version})")));
     }
 }

@@ -340,14 +340,24 @@ fn inspect_outbox(
             }
             "copied".into()
         }
+        // The relay makes its tables beside sqloutbox's.
+        SchemaState::Absent if old => "sqloutbox's".into(),
+        state => describe_schema(state, path, key, problems),
+    };
+    problems.extend(without_wal(path, key, &journal_mode));
+    (word, Some(journal_mode))
+}
+
+/// The schema's state in a few words. What is wrong with it goes to `problems`.
+fn describe_schema(state: SchemaState, path: &Path, key: &str, problems: &mut Vec<ConfigProblem>) -> String {
+    let name = path.display();
+    match state {
         SchemaState::Current(version) => format!("ready, schema version {version}"),
         SchemaState::Older(found) => {
             let error = litepost::StoreError::SchemaOlder { found, known: litepost::schema::VERSION };
             problems.push(ConfigProblem::error(key, format!("{name}: {error}")).hint(hints::complete(error.hint())));
             "needs migrate".into()
         }
-        // The relay makes its tables beside sqloutbox's.
-        SchemaState::Absent if old => "sqloutbox's".into(),
         SchemaState::Absent => {
             problems.push(
                 ConfigProblem::warning(key, format!("{name} has no current litepost tables"))
@@ -377,9 +387,7 @@ fn inspect_outbox(
             "damaged".into()
         }
         _ => "unknown".into(),
-    };
-    problems.extend(without_wal(path, key, &journal_mode));
-    (word, Some(journal_mode))
+    }
 }
 
 /// The plan of `--connect` reports what is wrong in full.

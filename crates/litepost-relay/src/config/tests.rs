@@ -390,11 +390,11 @@ fn retain_accepts_its_default() {
     }
 }
 
+#[cfg(feature = "mqtt")]
 mod system {
     use super::*;
 
     #[test]
-    #[cfg(feature = "mqtt")]
     fn an_exact_client_id_allows_one_connection() {
         let text = |outbox: &str, keys: &str| {
             format!(

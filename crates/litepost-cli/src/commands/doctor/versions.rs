@@ -77,7 +77,7 @@ mod tests {
         {
             assert_eq!(made(fine), None, "{fine}");
         }
-        for newer in ["litepost 0.1.99", "litepost python 0.10.0", "litepost 1.0.0-rc.1"] {
+        for newer in ["litepost 0.2.99", "litepost python 0.10.0", "litepost 1.0.0-rc.1"] {
             assert!(made(newer).unwrap().found.starts_with(&format!("{newer} created or migrated")), "{newer}");
         }
     }
