@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use litepost_relay::stores::OutboxLocation;
+use litepost_store::StoreError;
 use serde_json::{Value, json};
 
 use crate::failure::CommandError;
@@ -105,7 +106,12 @@ pub(crate) fn run<'a>(
 
     files.extend(selection.unreadable_beside(outboxes).into_iter().map(|file| FileResult {
         location: OutboxLocation::File(file.path.clone()),
-        state: FileState::Unreadable,
+        // After `migrate` such a file is delivered from, so it must not seem to be covered.
+        state: if matches!(file.error, StoreError::SchemaOlder { .. }) {
+            FileState::Failed
+        } else {
+            FileState::Unreadable
+        },
         error: Some(CommandError::user(file.error.to_string(), file.error.hint())),
     }));
     FileResults { files, has_partial_work: false, hint: "resolve any error above, then run this command again" }

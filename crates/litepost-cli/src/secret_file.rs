@@ -7,7 +7,7 @@ use std::path::Path;
 pub(crate) fn read(path: &Path) -> io::Result<String> {
     match encoding_rs::UTF_8.decode(&std::fs::read(path)?) {
         (text, _, false) => Ok(text.into_owned()),
-        _ => Err(io::Error::new(io::ErrorKind::InvalidData, "the file is not valid UTF-8")),
+        _ => Err(io::Error::new(io::ErrorKind::InvalidData, "the file is not valid UTF-8 or UTF-16")),
     }
 }
 

@@ -79,7 +79,7 @@ impl Config {
     /// let app = AppBuilder::new("shop").database("shop.db").sink(audit);
     /// let built = ConfigBuilder::new().app(app).build(folder.path())?;
     ///
-    /// assert_eq!(loaded.files()[0].path, built.files()[0].path);
+    /// assert_eq!(loaded.files()[0].location, built.files()[0].location);
     /// let relay = loaded.relay();
     /// assert_eq!(*relay.sources[0].destinations[0].name, *"shop.audit");
     /// # Ok::<(), Box<dyn std::error::Error>>(())

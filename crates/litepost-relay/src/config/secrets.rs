@@ -81,7 +81,7 @@ fn text(bytes: &[u8]) -> Result<String, &'static str> {
 
     let (text, _, has_errors) = encoding_rs::UTF_8.decode(bytes);
     if has_errors {
-        return Err("is not valid UTF-8");
+        return Err("is not valid UTF-8 or UTF-16");
     }
 
     let mut text = text.into_owned();
@@ -123,7 +123,7 @@ mod tests {
         std::fs::write(&path, from_powershell).unwrap();
         assert_eq!(from_file(&path).unwrap(), "s3cret");
         std::fs::write(&path, b"caf\xe9").unwrap();
-        assert!(from_file(&path).unwrap_err().ends_with("token is not valid UTF-8"));
+        assert!(from_file(&path).unwrap_err().ends_with("token is not valid UTF-8 or UTF-16"));
         assert!(from_file(folder.path()).unwrap_err().contains("cannot read the secret file"));
         assert!(from_file(Path::new("/dev/zero")).unwrap_err().ends_with("is larger than 1 MiB"));
     }

@@ -14,7 +14,8 @@ use super::{fields, scenarios};
 /// A relay that has delivered what it can. The blocked key was tried again and is still refused.
 fn relay(project: &Project) -> Relay {
     let config = project.read("litepost.toml");
-    // No further attempt falls into the test.
+    // Neither pruning nor a further attempt falls into the test.
+    let config = config.replace("retain_log_days", "retain = \"1d\"\nretain_log_days");
     project.configure(&config.replace("first = \"2m\"", "first = \"300d\", cap = \"300d\""));
     let mut relay = project.relay();
     let number = |sql| project.column::<i64>("shop.db", sql)[0];

@@ -91,6 +91,10 @@ fn an_old_tenant_stops_only_itself_and_resumes_without_a_restart() {
     relay.until("the other tenant is delivered", |_| ids(&project, "orders") == ["new"]);
     assert!(project.output(1, &["preflight"]).contains("an old one.db: needs `litepost migrate`"));
 
+    // A pause that cannot cover the old file says so.
+    assert!(project.bad(1, &["pause", "shop.audit"]).contains("run this command again"));
+    project.good(&["resume", "shop.audit", "--database", "tenants/new.db"]);
+
     let status = project.litepost(&["status"]);
     assert_eq!(status.code, 1, "{status:#?}");
     paste_hint(&project, &status.stderr);
