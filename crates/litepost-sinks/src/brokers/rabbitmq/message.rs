@@ -55,7 +55,7 @@ pub(super) fn outgoing(
     }
     let mut properties = BasicProperties::default()
         .with_message_id(short("id", event.id.to_string())?)
-        .with_content_type((&*message.content_type).into())
+        .with_content_type(short("content type", message.content_type.to_string())?)
         .with_delivery_mode(if settings.persistent { 2 } else { 1 })
         .with_app_id("litepost".into())
         .with_headers(FieldTable::from(headers));
@@ -77,6 +77,10 @@ pub(super) fn outgoing(
 }
 
 fn short(what: &str, text: String) -> Result<ShortString, Rejection> {
+    if text.contains('\0') {
+        return Err(Rejection::never("header", format!("the event's {what} has a NUL character, which AMQP forbids")));
+    }
+
     let length = text.len();
     ShortString::try_new(text)
         .map_err(|_| Rejection::never("too_long", format!("the event's {what} has {length} bytes; AMQP allows 255")))

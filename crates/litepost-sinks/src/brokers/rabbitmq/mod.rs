@@ -129,7 +129,7 @@ static HEADERS: HeaderRules = HeaderRules {
         "x-shovelled",
         "x-invalid-headers",
     ],
-    name: |name| !name.is_empty() && name.len() <= 128,
+    name: |name| !name.is_empty() && name.len() <= 128 && !name.contains('\0'),
     value: |_| true,
 };
 
