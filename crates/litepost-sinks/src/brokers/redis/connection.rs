@@ -451,5 +451,6 @@ pub(super) fn unavailable(shown: &str, error: &RedisError) -> Unavailable {
         _ if error.is_connection_dropped() => UnavailableKind::Connect,
         _ => UnavailableKind::Server,
     };
-    Unavailable::new(kind, litepost_connect::tls::explained(&format!("{shown}: {error}")))
+    let context = if error.kind() == ErrorKind::AuthenticationFailed { "authentication failed: " } else { "" };
+    Unavailable::new(kind, litepost_connect::tls::explained(&format!("{shown}: {context}{error}")))
 }
