@@ -31,7 +31,7 @@ fn configure_sink(project: &Project, kind: &str, connection: &str) {
 }
 
 #[test]
-fn nats_with_a_certificate_fails_a_strict_check_only_in_clear_text() {
+fn nats_with_a_certificate_never_connects_in_clear_text() {
     let certificate = Certificate::new();
     let tls = format!("tls {{ cert_file: {:?}, key_file: {:?} }}", certificate.cert(), certificate.key());
     let demanding_server = Nats::start_with(&tls);
@@ -46,28 +46,25 @@ fn nats_with_a_certificate_fails_a_strict_check_only_in_clear_text() {
         );
     };
 
-    configure("nats", &demanding_server, "cert.pem");
-    project.good(STRICT_CHECK);
-    configure("tls", &lenient_server, "cert.pem");
-    project.good(STRICT_CHECK);
-    configure("tls", &lenient_server, "absent.pem");
-    assert!(project.output(1, STRICT_CHECK).contains("absent.pem does not exist"));
-    configure("wss", &lenient_server, "cert.pem");
-    assert!(project.output(1, STRICT_CHECK).contains(CLEAR_TEXT));
-
-    // The hint, followed on a server without TLS.
     let plain_server = Nats::start_with("");
-    configure("tls", &plain_server, "cert.pem");
-    let report = project.output(1, STRICT_CHECK);
-    assert!(report.contains("does not answer with TLS"), "{report}");
+    for scheme in ["nats", "tls"] {
+        for server in [&demanding_server, &lenient_server] {
+            configure(scheme, server, "cert.pem");
+            project.good(STRICT_CHECK);
 
-    // This delivers, as in earlier releases.
-    configure("nats", &lenient_server, "absent.pem");
-    let report = project.output(1, STRICT_CHECK);
-    assert!(report.contains(CLEAR_TEXT) && report.contains("absent.pem does not exist"), "{report}");
-    project.good(&["check", "--connect"]);
-    let run = project.litepost(&["run", "--until-idle"]);
-    assert_eq!((run.code, run.stderr.matches("does not turn TLS on").count()), (0, 1), "{run:#?}");
+            // Only a connection with TLS reads the file.
+            configure(scheme, server, "absent.pem");
+            assert!(project.output(1, &["check", "--connect"]).contains("absent.pem does not exist"));
+        }
+
+        configure(scheme, &plain_server, "cert.pem");
+        let report = project.output(1, &["check", "--connect"]);
+        assert!(report.contains("does not answer with TLS"), "{report}");
+    }
+
+    configure("wss", &lenient_server, "cert.pem");
+    let answer = project.litepost(&["check"]);
+    assert!(answer.code != 0 && answer.says("asks for WebSocket"), "{answer:#?}");
 }
 
 #[test]

@@ -17,6 +17,9 @@ use super::{Credentials, Settings};
 /// An address where nobody listens: what the client may reconnect to.
 const NOWHERE: &str = "nats://127.0.0.1:0";
 
+const NO_TLS: &str = "the server does not answer with TLS on this port; turn TLS on there, or use a nats:// URL \
+    without certificates and tls_required";
+
 /// A client, its JetStream context, and the server's last error.
 pub(super) struct ConnectedClient {
     pub(super) context: jetstream::Context,
@@ -77,6 +80,11 @@ pub(super) async fn connect(settings: &Settings) -> Result<ConnectedClient, Unav
             ConnectErrorKind::TimedOut => UnavailableKind::Timeout,
             _ => UnavailableKind::Connect,
         };
+        // The client's error names the methods of its builder.
+        if e.kind() == ConnectErrorKind::Tls && litepost_connect::one_line(&e).contains("does not offer it") {
+            return Unavailable::new(kind, format!("{}: {NO_TLS}", settings.shown));
+        }
+
         // The client's error does not name a file that it cannot read.
         match settings.certificate_files().find(|path| e.kind() == ConnectErrorKind::Tls && !path.exists()) {
             Some(path) => Unavailable::new(kind, format!("{}: {} does not exist", settings.shown, path.display())),

@@ -8,7 +8,7 @@ use litepost_core::Unavailable;
 use super::connection::{self, ConnectedClient};
 use super::stream::{self, StreamLookup};
 use super::subjects::{subjects_overlap, wildcard_pattern};
-use super::{Settings, warnings};
+use super::Settings;
 use crate::inspect::InspectionFinding;
 
 const UNCHECKED_HINT: &str =
@@ -20,12 +20,7 @@ const LEAF_NODE_HINT: &str = "if this server is a leaf node and the stream is on
 /// Connects, and checks that the stream would accept and keep the events of `topics`.
 pub(super) async fn findings(settings: &Settings, topics: &[String]) -> Result<Vec<InspectionFinding>, Unavailable> {
     let connected = connection::connect(settings).await?;
-    let mut findings = check_stream(settings, &connected, topics).await?;
-
-    if !connected.context.client().server_info().tls_required {
-        findings.extend(warnings::optional_tls(settings).map(|warning| warning.clear_text_finding()));
-    }
-    Ok(findings)
+    check_stream(settings, &connected, topics).await
 }
 
 async fn check_stream(

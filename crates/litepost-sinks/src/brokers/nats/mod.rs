@@ -102,7 +102,7 @@ struct Connection {
     /// PEM file with the private key for `tls_client_cert`.
     #[serde(default)]
     tls_client_key: Option<PathBuf>,
-    /// Refuse to connect without TLS.
+    /// Refuse to connect without TLS. A certificate or a `tls://` URL has the same effect.
     #[serde(default)]
     tls_required: bool,
     /// Maximum unacknowledged messages, 1 to 1,000.
@@ -223,14 +223,19 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
         ack_timeout: Duration::from_millis(given.ack_timeout_ms),
     };
 
-    let warnings = warnings::find_all(&checked_settings, &servers);
+    let warnings = warnings::find_all(&servers);
     Ok(warning::attach(Arc::new(Factory { settings: Arc::new(checked_settings) }), warnings))
 }
 
 fn servers(url: &str) -> Result<Vec<async_nats::ServerAddr>, String> {
     let servers: Result<Vec<async_nats::ServerAddr>, _> = url.split(',').map(|one| one.trim().parse()).collect();
     // The parser's message may repeat the URL, and with it a password.
-    servers.map_err(|_| "is not a comma-separated list of URLs such as nats://host:4222".to_owned())
+    let servers = servers.map_err(|_| "is not a comma-separated list of URLs such as nats://host:4222".to_owned())?;
+
+    if servers.iter().any(async_nats::ServerAddr::is_websocket) {
+        return Err("asks for WebSocket, which is not supported; use the server's tls:// or nats:// address".to_owned());
+    }
+    Ok(servers)
 }
 
 /// The client is told user and password beside the URL, and prints URLs into its log.
