@@ -5,10 +5,10 @@
 use async_nats::jetstream::stream::{Config, DiscardPolicy, PersistenceMode, RetentionPolicy, StorageType, Stream};
 use litepost_core::Unavailable;
 
+use super::Settings;
 use super::connection::{self, ConnectedClient};
 use super::stream::{self, StreamLookup};
 use super::subjects::{subjects_overlap, wildcard_pattern};
-use super::Settings;
 use crate::inspect::InspectionFinding;
 
 const UNCHECKED_HINT: &str =
