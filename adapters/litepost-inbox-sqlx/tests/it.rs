@@ -127,7 +127,7 @@ where
     assert_eq!(answers.iter().filter(|answer| answer.is_first()).count(), 1);
 }
 
-const DAY: Duration = Duration::from_secs(86_400);
+const DAY: Duration = Duration::from_hours(24);
 
 fn cleaner(inbox: &Inbox) -> Cleaner {
     let horizon = RedeliveryHorizon::new(Duration::ZERO, Duration::ZERO);
