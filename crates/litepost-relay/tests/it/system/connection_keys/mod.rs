@@ -101,7 +101,9 @@ impl Attempt<'_> {
         let no_trial = Trial::default();
         let trial = if with_trial { self.trial } else { &no_trial };
         let address_key = if self.is_secure { &self.entry.secure } else { &self.entry.plain };
-        let needs_trust = self.is_secure && self.trial.effect != Some(Effect::TrustsServer);
+        let presents_certificate = self.trial.effect == Some(Effect::PresentsCertificate);
+        let uses_tls = self.is_secure || (presents_certificate && self.trial.plain == Handling::Honoured);
+        let needs_trust = uses_tls && self.trial.effect != Some(Effect::TrustsServer);
         let trust = if needs_trust { &self.entry.trust } else { "" };
 
         [address_key.as_deref().unwrap(), &self.entry.required, trust, &trial.keys]
