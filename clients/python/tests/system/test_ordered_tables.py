@@ -74,6 +74,8 @@ def test_a_rejected_paused_or_stopped_table_holds_up_no_other(shop, obstacle, ar
 
 @pytest.mark.parametrize("arguments", [[], ["--until-idle"]], ids=["run", "drain"])
 def test_a_table_waits_for_an_earlier_one_that_has_lost_data(shop, arguments):
+    # By default, a relay that runs long enough prunes the events that the rewind needs.
+    shop.configure("retain = '1h'", tables=TABLES)
     sign_up(shop, [1])
     assert drain(shop) == 0
     restore_backup = shop.back_up()
