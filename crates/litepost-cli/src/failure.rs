@@ -141,7 +141,6 @@ impl From<OperationError> for CommandError {
                 "give IDs, a filter (--destination, --topic, --key, --type, --why, --error-code, --since, \
                  --until) or --all"
             }
-            OperationError::NoKeyOrTopic => "give --key or --topic; `litepost dead list` shows them",
             OperationError::NoEvents | OperationError::ConflictingSelection => {
                 "give their seq, or --topic, --key, --type, --all or --hole"
             }

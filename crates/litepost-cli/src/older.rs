@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use litepost_relay::config::OnCopy;
-use litepost_relay::config::{Config, ConfigProblem, OutboxFile, SuccessionPolicy};
+use litepost_relay::config::{Config, ConfigProblem, OutboxFile};
 use litepost_store::lanes::StartPosition;
 use litepost_store::routing::{older_events, would_continue};
 use serde::Serialize;
@@ -18,7 +18,7 @@ pub(crate) struct OlderEventTotals {
     events: u64,
     #[serde(skip)]
     is_new: bool,
-    /// Whether it takes a topic from another sink, and its `start` was probably not chosen for that.
+    /// Whether it takes a topic from another sink under `start = "now"`, which leaves out that sink's pending events.
     #[serde(skip)]
     should_continue: bool,
 }
@@ -48,13 +48,12 @@ pub(crate) fn count_older_events(config: &Config, may_connect: bool) -> Vec<Olde
             totals.is_new |= sink_count.is_new;
         }
 
-        // New sinks that take a topic from another sink. If their `start` is "now" or omitted (`Unspecified`), they
-        // probably need "continue".
+        // New sinks that take a topic from another sink. With `start = "now"`, they would lose its pending events.
         let possible_successors = would_continue(&*state, &filters).unwrap_or_default();
         for sink in
             source.destinations.iter().filter(|sink| possible_successors.iter().any(|name| **name == *sink.name))
         {
-            if sink.start == StartPosition::Now || sink.settings.succession == Some(SuccessionPolicy::Unspecified) {
+            if sink.start == StartPosition::Now {
                 totals_by_sink
                     .entry(sink.name.to_string())
                     .or_insert_with_key(|name| OlderEventTotals::empty(name))
@@ -74,7 +73,7 @@ impl OlderEventTotals {
         self.events > 0
     }
 
-    /// The warning about this sink's older events, or about its taking a topic without `start = "continue"`.
+    /// The warning about this sink's older events, or about its taking a topic under `start = "now"`.
     pub(crate) fn warning(&self) -> ConfigProblem {
         let Self { destination, events, is_new, should_continue } = self;
         // The destination `APP.NAME` is configured under the key `app.APP.sink.NAME`.
@@ -82,14 +81,11 @@ impl OlderEventTotals {
         let events = output::count(*events, "older event");
 
         if *should_continue {
-            let app = destination.split('.').next().unwrap_or_default();
-            let events_clause = if self.has_events() { format!(", and will receive {events}") } else { String::new() };
-            let message =
-                format!("{destination} is a new destination that takes a topic from another sink{events_clause}");
-            return ConfigProblem::warning(key, message).hint(format!(
-                "set start = \"continue\" in [app.{app}], and no other start in the sink, before a relay reads this \
-                 configuration; it then gets the pending and scheduled events, and no finished ones"
-            ));
+            let message = format!("{destination} is a new destination that takes a topic from another sink");
+            return ConfigProblem::warning(key, message).hint(
+                "remove start = \"now\" before a relay reads this configuration; it then gets the pending and scheduled \
+                 events, and no finished ones",
+            );
         }
 
         if !is_new {

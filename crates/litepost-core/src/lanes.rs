@@ -224,6 +224,12 @@ pub fn line_hash(event: &Event, ordering: Ordering) -> u64 {
     }
 }
 
+/// The stable hash of a key, whatever the ordering.
+#[must_use]
+pub fn key_hash(key: &str) -> u64 {
+    fnv1a(key.as_bytes())
+}
+
 /// The hash of the ordering group that consists of one event.
 pub(crate) fn position_hash(seq: Seq) -> u64 {
     fnv1a(&seq.0.to_be_bytes())

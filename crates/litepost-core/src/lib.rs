@@ -30,7 +30,7 @@ pub use headers::{header_text, headers};
 pub use inline::InlineStr;
 #[doc(hidden)]
 pub use job::{JobOptions, split_attempt_limit};
-pub use lanes::{Lane, LaneAssignment, Ordering, OrderingGroup, OrderingGroupKind, fnv1a, line_hash};
+pub use lanes::{Lane, LaneAssignment, Ordering, OrderingGroup, OrderingGroupKind, fnv1a, key_hash, line_hash};
 pub use outcome::{DeadReason, MESSAGE_CHARS_MAX, Outcome, Rejection, RetryHint, Unavailable, UnavailableKind};
 #[doc(hidden)]
 pub use outcome::{TRACEBACK_MARK, split_traceback};

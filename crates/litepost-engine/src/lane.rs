@@ -378,7 +378,7 @@ impl LaneTask {
                 .await
                 .map_err(|error| if is_adopted(&error) { SessionEnd::Behind(error) } else { SessionEnd::Failed(error) })
         };
-        let (mut loaded, identity, standing) = match self.renewing(lease, &mut taken, load.boxed()).await {
+        let (mut loaded, identity, mut standing) = match self.renewing(lease, &mut taken, load.boxed()).await {
             Ok(loaded) => loaded,
             Err(end) => return end,
         };
@@ -403,6 +403,10 @@ impl LaneTask {
         }
         if self.settings.is_keyed {
             pipeline.order_only_keyed();
+        }
+        pipeline.watch_dead_keys(std::mem::take(&mut standing.dead_keys), standing.head);
+        if let Some(named_tables) = &self.settings.named_tables {
+            pipeline.wait_for_named_tables(Arc::clone(named_tables), clock::now());
         }
         if standing.is_healthy {
             notices.note_stored_as_healthy();
@@ -465,6 +469,7 @@ impl LaneTask {
                 })),
                 saved: Some(Arc::new(slot::saved(lease, &self.writer, self.reader.of(identity)))),
             },
+            dead_rows: None,
             writer: Some(writer),
             lease: Some(lease.clone()),
             state_name: Arc::clone(&standing.state_name),

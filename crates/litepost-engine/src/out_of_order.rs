@@ -4,6 +4,7 @@
 
 use std::sync::Arc;
 
+use litepost_core::pipeline::OvertakingEvent;
 use litepost_core::{Unavailable, UnavailableKind};
 use litepost_store::lanes::Lease;
 pub use litepost_store::out_of_order::{AppliedTransaction, LedgerStamp, OutOfOrderRecord};
@@ -22,6 +23,7 @@ struct OutcomesToRecord {
     /// Committed transactions.
     transactions: Vec<AppliedTransaction>,
     verdicts: UnwrittenVerdicts,
+    overtaking_events: Vec<OvertakingEvent>,
 }
 
 impl UnrecordedOutcomes {
@@ -36,6 +38,11 @@ impl UnrecordedOutcomes {
         self.0.lock().transactions.push(transaction);
     }
 
+    /// Adds events that were delivered after a dead letter of their key.
+    pub(crate) fn add_overtaking(&self, events: Vec<OvertakingEvent>) {
+        self.0.lock().overtaking_events.extend(events);
+    }
+
     /// Runs `access`, under the lock, on the `where` filter's verdicts that are not written yet.
     pub(crate) fn with_verdicts<T>(&self, access: impl FnOnce(&mut UnwrittenVerdicts) -> T) -> T {
         access(&mut self.0.lock().verdicts)
@@ -45,11 +52,16 @@ impl UnrecordedOutcomes {
     /// calls this.
     pub(crate) fn write_to(&self, store: &mut dyn LaneWrite, lease: &Lease) -> Result<(), StoreError> {
         // The lane can add more during the writes, so only the items of this copy are removed afterwards.
-        let OutcomesToRecord { transactions, verdicts } = self.0.lock().clone();
+        let OutcomesToRecord { transactions, verdicts, overtaking_events } = self.0.lock().clone();
 
         if !transactions.is_empty() {
             store.record_out_of_order(lease, &transactions)?;
             self.0.lock().transactions.drain(..transactions.len());
+        }
+
+        if !overtaking_events.is_empty() {
+            store.record_overtaking(&lease.destination, &overtaking_events)?;
+            self.0.lock().overtaking_events.drain(..overtaking_events.len());
         }
 
         let verdict_list = verdicts.to_vec();

@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use litepost_core::pipeline::NamedTables;
+
 use crate::table_gate::TableOrder;
 use crate::transform::EventTransform;
 
@@ -18,15 +20,6 @@ pub enum OnCopy {
     New,
 }
 
-/// The meaning of `start`, beyond its position, for a sink without a ledger.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SuccessionPolicy {
-    /// `start` is omitted.
-    Unspecified,
-    /// `start = "continue"`.
-    Continue,
-}
-
 /// The settings of a destination that its pipeline does not hold.
 #[derive(Clone, Debug, Default)]
 pub struct DestinationSettings {
@@ -38,10 +31,12 @@ pub struct DestinationSettings {
     pub is_keyed: bool,
     /// For a sink without a ledger, a stable hash of its type, `start` and address.
     pub receiver: Option<String>,
-    /// `None` if that sink has another `start`.
-    pub succession: Option<SuccessionPolicy>,
+    /// Whether that sink has `start = "continue"`, the default.
+    pub continues: bool,
     /// A sink's `where` and `body`.
     pub transform: Option<Arc<dyn EventTransform>>,
     /// Set if the tables of a `db_dir` wait for each other.
     pub table_order: Option<TableOrder>,
+    /// Set if the destination executes the statements of several tables of one outbox.
+    pub named_tables: Option<Arc<dyn NamedTables>>,
 }

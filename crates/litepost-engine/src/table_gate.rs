@@ -1,11 +1,12 @@
-//! Lets a lane of one table in a `db_dir` wait for the files of earlier tables. The relay knows those files, and implements the gate.
+//! Lets a lane of one table in a `db_dir` wait for the files of other tables. The relay knows those files, and implements the gate.
 //!
 //! Invariant: a delivery passes its gate before it connects, so waiting counts towards neither `timeout` nor `rate_limit`.
 
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
-use litepost_core::{EventRef, Seq, Unavailable};
+use litepost_core::pipeline::{Delivery, NamedTables};
+use litepost_core::{Seq, Unavailable};
 use tokio_util::sync::CancellationToken;
 
 use crate::destination::DestinationConfig;
@@ -25,11 +26,11 @@ pub trait TableGate: Send + Sync {
     /// The lane has ended.
     fn report_end(&self, outcome: &DrainOutcome);
 
-    /// The number of first `events` that may be sent, or an earlier table's outage. If none may be sent, it waits for a change or
+    /// The number of first events of `delivery` that may be sent, or an earlier table's outage. If none may be sent, it waits for a change or
     /// for `stopping`, and then returns 0: the events may have expired meanwhile, so the pipeline must offer them again.
     fn admit<'a>(
         &'a self,
-        events: &'a [EventRef],
+        delivery: &'a Delivery,
         stopping: &'a CancellationToken,
     ) -> BoxFuture<'a, Result<usize, Unavailable>>;
 
@@ -47,20 +48,22 @@ pub trait TableGate: Send + Sync {
     fn finished_tables(&self) -> Vec<String>;
 }
 
-/// The tables of a destination that are sent in their configured order.
+/// The tables of a destination, in their configured order, and how they wait for each other.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct TableOrder {
     /// Their names.
     pub tables: Arc<[String]>,
-    /// Whether a writer's host orders them. The relay then handles only the tables that have finished a drain.
-    pub is_kept_by_writer: bool,
+    /// Which tables a statement waits for.
+    pub rule: TableOrderRule,
 }
 
-impl TableOrder {
-    /// Takes the values of its fields.
-    #[must_use]
-    pub fn new(tables: Arc<[String]>, is_kept_by_writer: bool) -> Self {
-        Self { tables, is_kept_by_writer }
-    }
+/// The tables whose older statements go first.
+#[derive(Clone, Debug)]
+pub enum TableOrderRule {
+    /// Those that the statement names.
+    NamedTables(Arc<dyn NamedTables>),
+    /// Those before its own.
+    EarlierTables,
+    /// The same, but a writer's host orders them. The relay handles only the tables that have finished a drain.
+    KeptByWriter,
 }

@@ -1,6 +1,7 @@
 //! Delivers a litepost outbox: reads the configuration and connects the store, the delivery loop and the destinations.
 
 pub mod config;
+mod named_tables;
 pub mod parse;
 mod platform;
 #[doc(hidden)]

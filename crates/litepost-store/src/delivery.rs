@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use litepost_core::pipeline::{BlockedGroup, LaneState, ScheduledRows, Settlement};
+use litepost_core::pipeline::{BlockedGroup, LaneState, OvertakingEvent, ScheduledRows, Settlement};
 use litepost_core::{AppliedEvents, EventRef, LaneAssignment, LogChunk, Millis, Seq};
 
 use crate::horizon::LaneHorizon;
@@ -66,7 +66,7 @@ pub trait LogRead: Send {
         selection: &ScheduledRows,
     ) -> Result<Vec<BlockedGroup>, StoreError>;
 
-    /// The number of a lane's blocked groups, except for the scheduled events that are due after `due_by`.
+    /// The number of a lane's blocked groups, except for holds without events, and scheduled events that are due after `due_by`.
     fn count_blocked(&self, destination: &str, lane: u32, due_by: Millis) -> Result<usize, StoreError>;
 
     /// Fails with [`StoreError::Restored`] if an event that was read has changed since.
@@ -253,6 +253,11 @@ pub trait LaneWrite: Send {
     /// Records which events the destination's `where` has left out. See [`crate::left_out::record`].
     fn record_left_out(&mut self, lease: &Lease, verdicts: &[left_out::WhereVerdict]) -> Result<(), StoreError> {
         left_out::record(self.stored(), lease, verdicts)
+    }
+
+    /// Records events that were delivered after a dead letter of their key.
+    fn record_overtaking(&mut self, destination: &str, events: &[OvertakingEvent]) -> Result<(), StoreError> {
+        crate::overtaken::record(self.stored(), destination, events)
     }
 
     /// Those of `events` that the destination's `where` has left out. See [`crate::left_out::among`].

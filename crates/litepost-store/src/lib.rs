@@ -35,6 +35,7 @@ pub mod meta;
 pub mod operations;
 #[doc(hidden)]
 pub mod out_of_order;
+mod overtaken;
 #[doc(hidden)]
 pub mod platform;
 #[doc(hidden)]

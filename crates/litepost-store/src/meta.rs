@@ -166,6 +166,10 @@ families! {
     fn left_out_total(state_name: &str) = "left_out_total:{state_name}", Destination, Moves, "The number of left-out events";
     fn purged(state_name: &str, page: i64) = "purged:{state_name}:{page:016}", Destination, Moves,
         "Ranges of positions whose dead letters were deleted";
+    fn overtaken(state_name: &str, key_hash: u64) = "overtaken:{state_name}:{key_hash:016x}", Destination, Moves,
+        "The position of the newest event of a key that was delivered while the key had an open dead letter";
+    fn dead_rows_from(state_name: &str, table: &str) = "dead_rows_from:{state_name}:{table}", Destination, Moves,
+        "The position from which a table's dead statements without a key are joined by the later ones for their rows";
     fn fast_forwarded(state_name: &str) = "fast_forwarded:{state_name}", Destination, Moves,
         "Ranges of positions that `fast-forward` has settled";
     fn possibly_lost(state_name: &str) = "possibly_lost:{state_name}", Destination, Moves,

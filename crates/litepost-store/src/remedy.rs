@@ -42,7 +42,7 @@ impl Remedy {
                  --destination {name}`"
             ),
             Self::ReplayOutOfOrder => format!(
-                "replay without --in-order to deliver after the held events, then release them with \
+                "replay with --out-of-order instead of --in-order; if the replay then waits, release the held events with \
                  `litepost resume {name} --key KEY` (or `--topic TOPIC`)"
             ),
             Self::AcceptGap => format!("restore the events, or accept their loss with `litepost skip {name} --hole`"),

@@ -61,7 +61,7 @@ pub use self::receivers::{DestinationProfile, ReceiverDifferences, SinkRename, c
 pub use self::removed::{RemovedSinkReport, pass_removed, withdraw_empty_change};
 pub use self::replicas::{effective_retention, has_event_destination};
 pub use self::routes::{LedgerEra, filter, first_era, has_other_filter, has_taken, routes_version};
-pub(crate) use self::routes::{holds_keys, last_filter_change};
+pub(crate) use self::routes::{holds_keys, in_doubt_through, last_filter_change};
 pub use self::unrouted::{UnroutedCheckpoint, check_upto, retention, set_retention, tend};
 pub use self::unsettled::UnsettledLedgerRows;
 pub use self::writers::check_ledger_change;
@@ -111,7 +111,7 @@ impl ConfiguredDestination {
                 start,
                 continues: false,
                 is_table_file: false,
-                profile: DestinationProfile { receiver: None, holds: true },
+                profile: DestinationProfile { holds: true, ..DestinationProfile::default() },
             })
             .collect()
     }

@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::ops::ControlFlow;
 
-use litepost_core::pipeline::{BlockedGroup, LaneState};
+use litepost_core::pipeline::{BlockedGroup, LaneState, StoredDeadKeys};
 use litepost_core::{Event, LaneAssignment, Millis, OrderingGroup, Seq, SeqRanges};
 use serde_json::Value as Json;
 
@@ -168,6 +168,9 @@ pub trait StoredState {
     /// The events of a range of which this destination, or any that is registered, has a dead letter. One that was put
     /// back at its own position does not count, because its event is pending again.
     fn dead_positions(&self, destination: Option<&str>, after: Seq, last: Seq) -> Result<Vec<Seq>, StoreError>;
+
+    /// The destination's dead letters with a key that are open, or were replayed after the position `replays_after`.
+    fn dead_keys(&self, destination: &str, replays_after: Seq) -> Result<StoredDeadKeys, StoreError>;
 
     /// Reads dead letters in the current transaction, so that a hint can name one.
     fn dead_reader(&self) -> Option<Box<dyn DeadRead + '_>> {

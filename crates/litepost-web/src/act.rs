@@ -9,6 +9,7 @@ use litepost_store::browse::DeadSelection;
 use litepost_store::dead::DeadFilter;
 use litepost_store::operations::{
     AuditAttribution, CommandSelector, EditReport, InOrderReplayReport, Operation, OperationOutcome, Operator,
+    RefusedReplay,
 };
 use litepost_store::{Store, StoreError, clock};
 use serde_json::{Value, json};
@@ -123,7 +124,8 @@ fn count_remaining(
         return Ok(0);
     }
 
-    let selected_count = store.read(|snapshot| selection.groups(snapshot))?.total;
+    let refused_count = i64::try_from(response["refused"].as_array().map_or(0, Vec::len)).unwrap_or(i64::MAX);
+    let selected_count = store.read(|snapshot| selection.groups(snapshot))?.total - refused_count;
     // After a dry run, the affected dead letters are still selected.
     Ok(if dry_run { selected_count - affected_count } else { selected_count })
 }
@@ -143,6 +145,10 @@ fn render(outcome: OperationOutcome, file: usize) -> Value {
     match outcome {
         OperationOutcome::Replayed(letters) => json!({ "replayed": letters }),
         OperationOutcome::ReplayedInOrder(done) => json!(done),
+        OperationOutcome::Refused(refusals) => {
+            json!({ "refused": refusals.iter().map(render_refusal).collect::<Value>() })
+        }
+        OperationOutcome::Released(count) => json!({ "released": count }),
         OperationOutcome::Edited(edited) => render_edit(*edited),
         OperationOutcome::Discarded(letters) => json!({ "discarded": letters }),
         OperationOutcome::Purged(count) => json!({ "purged": count }),
@@ -161,6 +167,12 @@ fn render(outcome: OperationOutcome, file: usize) -> Value {
         OperationOutcome::Forgotten(done) => json!({ "forgotten": done }),
         OperationOutcome::Adopted(done) | OperationOutcome::AlreadyAdopted(done) => json!(done),
     }
+}
+
+fn render_refusal(refusal: &RefusedReplay) -> Value {
+    let mut document = json!(refusal);
+    document["message"] = refusal.reason.to_string().into();
+    document
 }
 
 fn render_edit(EditReport { replayed, in_order, payload, headers }: EditReport) -> Value {

@@ -106,9 +106,7 @@ impl From<OperationError> for ApiError {
             OperationError::NoEvents => {
                 (StatusCode::BAD_REQUEST, "give seqs, a topic, a key, a type, or \"all\": true")
             }
-            OperationError::NoKeyOrTopic | OperationError::ConflictingSelection | OperationError::InvalidHeaders => {
-                (StatusCode::BAD_REQUEST, "")
-            }
+            OperationError::ConflictingSelection | OperationError::InvalidHeaders => (StatusCode::BAD_REQUEST, ""),
             OperationError::Unchanged => (StatusCode::BAD_REQUEST, "use dead/replay to send it unchanged"),
             OperationError::UnknownDeadLetter(_) => (StatusCode::NOT_FOUND, ""),
             OperationError::NotACopy => (StatusCode::CONFLICT, "if it was restored in place, add \"in_place\": true"),

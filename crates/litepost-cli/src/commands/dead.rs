@@ -5,6 +5,8 @@
 mod act;
 mod edit;
 mod preview;
+pub(super) mod refusals;
+mod replay;
 mod select;
 
 use base64::Engine as _;
@@ -58,7 +60,7 @@ enum DeadSubcommand {
     Show(DeadShowCommand),
     /// Send dead letters to their destination again
     #[command(after_help = EXAMPLES)]
-    Replay(Box<act::ReplayCommand>),
+    Replay(Box<replay::ReplayCommand>),
     /// Replay one dead letter with a new payload or headers
     #[command(after_help = EXAMPLES)]
     Edit(edit::EditCommand),
@@ -111,7 +113,7 @@ pub(crate) fn run(command: &DeadCommand) -> Result<(), CommandError> {
     match &command.action {
         DeadSubcommand::List(list) => list_all(list),
         DeadSubcommand::Show(show) => show_one(show),
-        DeadSubcommand::Replay(replay) => act::replay(replay),
+        DeadSubcommand::Replay(replay) => replay::replay(replay),
         DeadSubcommand::Edit(edit) => edit::edit(edit),
         DeadSubcommand::Discard(discard) => act::discard(discard),
         DeadSubcommand::Purge(purge) => act::purge(purge),

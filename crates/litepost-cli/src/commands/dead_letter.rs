@@ -13,6 +13,7 @@ use litepost_store::StoredValue;
 use litepost_store::dead::{self, DeadEvent, DeadFilter};
 use litepost_store::operations::{DeadLetters, Operation, OperationOutcome};
 
+use super::dead::refusals::Refusals;
 use crate::args::OutboxArgs;
 use crate::failure::CommandError;
 use crate::operation_args::{AuditArgs, HandoverArgs};
@@ -266,6 +267,7 @@ fn replay(
     out: &mut BufferedStdout,
     letters: &[NumberedDeadLetter],
 ) -> Result<(), CommandError> {
+    let mut refusals = Refusals::default();
     for NumberedDeadLetter { location, taken, told, .. } in letters {
         let Some((id, destination)) = taken else {
             let about = |error: litepost::StoreError| CommandError::from(error).about(location);
@@ -291,10 +293,10 @@ fn replay(
         let filter = DeadFilter { ids: vec![*id], ..DeadFilter::default() };
         let letters = DeadLetters { filter, same_error_as: None, all: false };
         let mut replayed = Vec::new();
-        command.hands.run(location, HandoverArgs::NONE, &Operation::Replay { letters, interval: None }, |outcome| {
-            if let OperationOutcome::Replayed(chunk) = outcome {
-                replayed.extend(chunk);
-            }
+        let operation = Operation::Replay { letters, interval: None, out_of_order: false };
+        command.hands.run(location, HandoverArgs::NONE, &operation, |outcome| match outcome {
+            OperationOutcome::Refused(refused) => refusals.add(location, refused),
+            outcome => replayed.extend_from_slice(outcome.replays()),
         })?;
         for done in replayed {
             out.line(format_args!(
@@ -307,5 +309,6 @@ fn replay(
             ))?;
         }
     }
-    Ok(())
+    out.flush()?;
+    refusals.into_result(/* selection */ "")
 }

@@ -143,6 +143,7 @@ impl Pipeline {
             return true;
         }
         self.blocked.wait(&line, event.seq, known, now);
+        self.blocked.note_first_event(&line, event);
         if !known {
             self.mark_passed(event.seq);
             self.save_line(&line, now.mono);
@@ -289,6 +290,16 @@ pub(super) enum NotSentReason {
     Buried(DeadLetter),
     /// It blocks its ordering group until an operator resumes it.
     Paused,
+    /// It blocks its ordering group until this table has caught up with it.
+    WaitsForTable(Arc<str>),
+}
+
+/// Whether the destination had applied the event when it was opened.
+pub(super) fn is_applied(event: &Event, order: DeliveryOrder, applied: &AppliedEvents) -> bool {
+    match order {
+        DeliveryOrder::InOrder => applied.covers(event),
+        DeliveryOrder::OutOfOrder => applied.alone(event.seq),
+    }
 }
 
 /// `None` if the event may be sent.
@@ -302,14 +313,10 @@ pub(super) fn not_sent_reason(
     applied: &AppliedEvents,
     now: ClockReading,
 ) -> Option<NotSentReason> {
-    let is_applied = || match order {
-        DeliveryOrder::InOrder => applied.covers(event),
-        DeliveryOrder::OutOfOrder => applied.alone(event.seq),
-    };
     let (reason, error) = match &event.defect {
         Some(_) if decisions.skips.contains(&event.seq) => (DeadReason::Skipped, None),
         Some(defect) => (DeadReason::Malformed, Some(defect.to_string())),
-        None if is_applied() => return None,
+        None if is_applied(event, order, applied) => return None,
         None if decisions.skips.contains(&event.seq) => (DeadReason::Skipped, None),
         None if decisions.pauses(event) => return Some(NotSentReason::Paused),
         None if event.expires_at.is_some_and(|at| at <= now.wall) => (DeadReason::Expired, None),

@@ -7,10 +7,12 @@
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::sync::Arc;
 
 use super::repair::EarlyRetry;
+use super::retry_turns::has_foreign_key_error;
 use super::types::{BlockedGroup, BlockedState};
-use crate::{ClockReading, Millis, OrderingGroup, OrderingGroupKind, Seq};
+use crate::{ClockReading, Event, Millis, OrderingGroup, OrderingGroupKind, Seq};
 
 /// A scheduled event rechecks the wall clock at least this often, so that a clock change delays it by at most this much.
 const SCHEDULE_CHECK_MS: i64 = 60_000;
@@ -33,9 +35,41 @@ pub(super) struct BlockedEntry {
     follows: bool,
     /// The longest delay that the retry policy or the destination has requested, milliseconds.
     longest_ms: i64,
+    /// The topic of a key's first event, once that has been rejected.
+    first_topic: Option<Arc<str>>,
+    /// Its place in [`BlockedGroups::obstacles`].
+    obstacle: Option<(Arc<str>, Seq)>,
 }
 
 impl BlockedEntry {
+    fn new(row: BlockedGroup, waiting: VecDeque<Seq>, follows: bool, longest_ms: i64) -> Self {
+        let early = EarlyRetry::default();
+        Self {
+            row,
+            waiting,
+            holds: 0,
+            early,
+            due: None,
+            travelling: 0,
+            follows,
+            longest_ms,
+            first_topic: None,
+            obstacle: None,
+        }
+    }
+
+    /// The table whose later readers must wait for this group. A foreign key violation may need one of those readers.
+    fn obstructed_table(&self, group: &OrderingGroup) -> Option<Arc<str>> {
+        let is_rejected = self.row.state == BlockedState::Backoff && !has_foreign_key_error(&self.row);
+        let is_catching_up = self.row.state == BlockedState::Releasing;
+        match group.kind {
+            _ if self.waiting.is_empty() => None,
+            OrderingGroupKind::Topic if is_rejected || is_catching_up => Some(Arc::from(&*group.name)),
+            OrderingGroupKind::Key if is_rejected => self.first_topic.clone(),
+            _ => None,
+        }
+    }
+
     /// Its events that may be sent when the cursor is at `acked`, oldest first.
     pub(super) fn ready(&self, acked: Seq) -> impl Iterator<Item = Seq> {
         self.waiting.iter().copied().take_while(move |seq| !self.follows || seq.prev() <= acked)
@@ -50,6 +84,8 @@ pub(super) struct BlockedGroups {
     timetable: BTreeSet<(Millis, OrderingGroup)>,
     /// Events that an operator has skipped. They are due as soon as they are first in their line, whatever its state.
     skips: BTreeSet<Seq>,
+    /// The groups that statements may have to wait for, by table and first position. See [`super::named_tables`].
+    obstacles: Option<BTreeMap<(Arc<str>, Seq), OrderingGroup>>,
 }
 
 impl BlockedGroups {
@@ -57,11 +93,8 @@ impl BlockedGroups {
     pub(super) fn load(rows: BTreeMap<OrderingGroup, BlockedGroup>, skips: BTreeSet<Seq>, acked: Seq) -> Self {
         let mut loaded = Self { skips, ..Self::default() };
         for (line, row) in rows {
-            let (waiting, longest_ms) = (VecDeque::new(), ASKED_FOR_MAX_MS);
             let follows = line.kind != OrderingGroupKind::Event && row.first.prev() > acked;
-            let early = EarlyRetry::default();
-            let entry = BlockedEntry { row, waiting, holds: 0, early, due: None, travelling: 0, follows, longest_ms };
-            loaded.insert(line, entry);
+            loaded.insert(line, BlockedEntry::new(row, VecDeque::new(), follows, ASKED_FOR_MAX_MS));
         }
         loaded
     }
@@ -132,10 +165,7 @@ impl BlockedGroups {
         now: ClockReading,
         longest_ms: i64,
     ) {
-        let waiting = waiting.into_iter().collect();
-        let early = EarlyRetry::default();
-        let mut entry =
-            BlockedEntry { row, waiting, holds: 0, early, due: None, travelling: 0, follows: false, longest_ms };
+        let mut entry = BlockedEntry::new(row, waiting.into_iter().collect(), /* follows */ false, longest_ms);
         if let Some(held) = self.remove(line) {
             entry.waiting.extend(held.waiting);
             entry.row.waiting += held.row.waiting;
@@ -189,7 +219,53 @@ impl BlockedGroups {
         if let Some(due) = entry.due {
             self.timetable.remove(&(due, line.clone()));
         }
+        if let Some((obstacles, place)) = self.obstacles.as_mut().zip(entry.obstacle.as_ref()) {
+            obstacles.remove(place);
+        }
         Some(entry)
+    }
+
+    /// Begins to track the groups that statements may have to wait for. No group may have events yet.
+    pub(super) fn index_obstacles(&mut self) {
+        self.obstacles = Some(BTreeMap::new());
+    }
+
+    pub(super) fn has_obstacles(&self) -> bool {
+        self.obstacles.as_ref().is_some_and(|obstacles| !obstacles.is_empty())
+    }
+
+    /// Whether a statement at `seq` must wait for `table`. The first events of a group, by `sent_counts`, precede it anyway.
+    pub(super) fn is_obstacle(&self, table: &Arc<str>, seq: Seq, sent_counts: &HashMap<OrderingGroup, usize>) -> bool {
+        let earlier_places = (Arc::clone(table), Seq::ZERO)..(Arc::clone(table), seq);
+        let mut earlier_groups = self.obstacles.iter().flat_map(|obstacles| obstacles.range(earlier_places.clone()));
+
+        earlier_groups.any(|(_, group)| match sent_counts.get(group) {
+            None => true,
+            // Only the first event of a key is known to be of this table.
+            Some(_) if group.kind == OrderingGroupKind::Key => false,
+            Some(&count) => self.lines[group].waiting.get(count).is_some_and(|unsent_seq| *unsent_seq < seq),
+        })
+    }
+
+    /// Remembers the topic of `event`, if it is the first of a blocked key.
+    pub(super) fn note_first_event(&mut self, group: &OrderingGroup, event: &Event) {
+        if self.obstacles.is_some()
+            && let Some(entry) = self.lines.get_mut(group).filter(|entry| entry.row.first == event.seq)
+        {
+            entry.first_topic = Some(Arc::clone(&event.topic));
+            self.update_obstacle(group);
+        }
+    }
+
+    fn update_obstacle(&mut self, group: &OrderingGroup) {
+        let Some(obstacles) = &mut self.obstacles else { return };
+        let Some(entry) = self.lines.get_mut(group) else { return };
+
+        if let Some(place) = entry.obstacle.take() {
+            obstacles.remove(&place);
+        }
+        entry.obstacle = entry.obstructed_table(group).map(|table| (table, entry.row.first));
+        obstacles.extend(entry.obstacle.clone().map(|place| (place, group.clone())));
     }
 
     /// When the next line is due, with the cursor at `acked`.
@@ -210,6 +286,7 @@ impl BlockedGroups {
     /// Sets the monotonic timer for the row's wall-clock `next_attempt`. The delay is clamped, so that a clock that was
     /// set back while the relay was down cannot delay an event for years.
     fn arm(&mut self, line: &OrderingGroup, now: ClockReading) {
+        self.update_obstacle(line);
         let Some(entry) = self.lines.get_mut(line) else {
             return;
         };

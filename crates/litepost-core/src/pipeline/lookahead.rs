@@ -8,7 +8,6 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
-use super::admit::not_sent_reason;
 use super::search::GOLDEN_RATIO_FRACTION;
 use super::slots::ConnectionSlot;
 use super::types::{DeliveryId, DeliveryOrder, LaneHealth, PipelineAction};
@@ -150,7 +149,7 @@ impl Pipeline {
             let is_ahead_of_lane = event.seq > self.scanned;
             is_ahead_of_lane
                 && self.possibly_blocked_group(event).is_none()
-                && not_sent_reason(event, DeliveryOrder::InOrder, &self.decisions, &self.applied, now).is_none()
+                && self.reason_not_to_send(event, DeliveryOrder::InOrder, now).is_none()
         });
         self.scout.candidates = candidates;
 

@@ -1,5 +1,7 @@
 //! Chooses the next action. [`Pipeline::poll`] is the only way in which the pipeline asks the driver for something.
 
+use std::collections::HashMap;
+
 use super::admit::{NotSentReason, not_sent_reason};
 use super::breaker::BreakerPermit;
 use super::retry_turns::has_foreign_key_error;
@@ -11,7 +13,7 @@ use super::types::{
     PipelineAction, SettlementId,
 };
 use super::{InFlightSettlement, OpenRequestState, Pipeline, PipelinePhase};
-use crate::{ClockReading, DeadReason, EventRef, Millis, OrderingGroup, Rejection, Seq};
+use crate::{ClockReading, DeadReason, Event, EventRef, Millis, OrderingGroup, Rejection, Seq};
 
 /// A line that is being released may send at least this many of its events at a time, however many lines are due.
 const RELEASE_AT_ONCE: usize = 64;
@@ -30,6 +32,7 @@ impl Pipeline {
             return PipelineAction::Finished(FinishReason::LeaseLost);
         }
         self.move_slow_groups_out_of_window(now);
+        self.end_finished_table_waits(now);
         if let Some(action) = self.save_if_due(now) {
             return action;
         }
@@ -161,9 +164,14 @@ impl Pipeline {
     /// Whether events may be sent: not while a decision that they could pass is not on disk. Otherwise a crash would
     /// undo the decision, and later events would have overtaken the event that it was about.
     fn may_deliver(&self) -> bool {
-        !self.suspended
-            && !self.unsaved.durable()
-            && !self.saving.as_ref().is_some_and(|saving| saving.durable || self.runs_ahead())
+        let waits_for_save = self.has_unsaved_decision() || (self.saving.is_some() && self.runs_ahead());
+        !self.suspended && !waits_for_save
+    }
+
+    /// Whether a decision to block, dead-letter or release is not on disk yet.
+    #[must_use]
+    pub fn has_unsaved_decision(&self) -> bool {
+        self.unsaved.durable() || self.saving.as_ref().is_some_and(|saving| saving.durable)
     }
 
     /// Whether too many events would be sent again after a crash. They pile up while another connection holds the write lock.
@@ -191,9 +199,11 @@ impl Pipeline {
             }
             self.slots[slot].take_turn(order);
             let room = if probe { 0 } else { self.congestion.available_bytes() };
-            let events = match self.take_sample(slot, order, mode, now) {
-                Some(sample) => vec![sample],
-                None => self.slots[slot].take(order, &self.config, &self.decisions, room, &self.applied, now),
+            let events = if let Some(sample) = self.take_sample(slot, order, mode, now) {
+                vec![sample]
+            } else {
+                let limits = (self.count_unobstructed(slot, order), room);
+                self.slots[slot].take(order, &self.config, &self.decisions, limits, &self.applied, now)
             };
             return Some(self.send(slot, order, events, mode, now));
         }
@@ -271,11 +281,7 @@ impl Pipeline {
     /// event, so an event must never be settled, nor its line blocked, while an earlier one of its line may still be rejected.
     fn settle_untried(&mut self, slot: usize, now: ClockReading) {
         use DeliveryOrder::{InOrder, OutOfOrder};
-        while let Some(fate) = self.slots[slot]
-            .queue
-            .front()
-            .and_then(|event| not_sent_reason(event, InOrder, &self.decisions, &self.applied, now))
-        {
+        while let Some(fate) = self.reason_not_to_send_next(slot, InOrder, now) {
             if self.must_ask(&fate) {
                 return;
             }
@@ -288,7 +294,11 @@ impl Pipeline {
             match fate {
                 NotSentReason::Buried(letter) => {
                     self.mark_passed(event.seq);
-                    self.add_dead_letter(letter, now);
+                    self.add_dead_letter(&event, letter, now);
+                }
+                NotSentReason::WaitsForTable(table) => {
+                    self.begin_table_wait(&event, table, now);
+                    self.move_to_blocked_line(slot, hash, now);
                 }
                 NotSentReason::Paused => {
                     self.pause_line(&event, now);
@@ -297,11 +307,7 @@ impl Pipeline {
             }
             self.slots[slot].queue.advance_group(hash);
         }
-        while let Some(fate) = self.slots[slot]
-            .due
-            .front()
-            .and_then(|event| not_sent_reason(event, OutOfOrder, &self.decisions, &self.applied, now))
-        {
+        while let Some(fate) = self.reason_not_to_send_next(slot, OutOfOrder, now) {
             if self.must_ask(&fate) {
                 return;
             }
@@ -312,8 +318,10 @@ impl Pipeline {
             self.window = self.window.saturating_sub(event.weight());
             let hash = self.grouping.hash(&event);
             self.suspects.forget(hash);
+            let waits_for_table = matches!(fate, NotSentReason::WaitsForTable(_));
             match fate {
-                NotSentReason::Buried(letter) => self.dead_letter_front(&line, letter, now),
+                NotSentReason::Buried(letter) => self.dead_letter_front(&line, &event, letter, now),
+                NotSentReason::WaitsForTable(table) => self.begin_table_wait(&event, table, now),
                 NotSentReason::Paused => {
                     let longest = self.config.retry.longest_ms();
                     self.blocked.update(&line, now, longest, |entry| {
@@ -325,11 +333,26 @@ impl Pipeline {
             }
             let paused = self.blocked.get(&line).is_some_and(|entry| entry.row.state == BlockedState::Held);
             self.back_in_line(&line, now);
-            if paused {
+            if paused || waits_for_table {
                 self.recall(slot, &[line].into(), now);
             }
             self.slots[slot].due.advance_group(hash);
         }
+    }
+
+    fn reason_not_to_send_next(&self, slot: usize, order: DeliveryOrder, now: ClockReading) -> Option<NotSentReason> {
+        self.reason_not_to_send(self.slots[slot].events(order).front()?, order, now)
+    }
+
+    /// `None` if the event may be sent first in a delivery.
+    pub(super) fn reason_not_to_send(
+        &self,
+        event: &Event,
+        order: DeliveryOrder,
+        now: ClockReading,
+    ) -> Option<NotSentReason> {
+        not_sent_reason(event, order, &self.decisions, &self.applied, now)
+            .or_else(|| self.awaited_table(event, order, &HashMap::new()).map(NotSentReason::WaitsForTable))
     }
 
     /// Whether the destination's ledger must be read first, because it may have applied the expired event in time. With
@@ -343,7 +366,7 @@ impl Pipeline {
 
     /// Dead-letters the first event of a blocked group. A group that an operator or a dead letter holds stays held when
     /// its first event is skipped.
-    fn dead_letter_front(&mut self, line: &OrderingGroup, mut letter: DeadLetter, now: ClockReading) {
+    fn dead_letter_front(&mut self, line: &OrderingGroup, event: &Event, mut letter: DeadLetter, now: ClockReading) {
         // An operator usually skips an event because it fails, so its dead letter keeps the failure.
         if letter.reason == DeadReason::Skipped
             && let Some(row) = self.blocked.get(line).map(|entry| &entry.row)
@@ -357,7 +380,7 @@ impl Pipeline {
         let held = self.blocked.get(line).filter(|entry| entry.row.state == BlockedState::Held);
         let kept = held.filter(|_| letter.reason == DeadReason::Skipped).map(|entry| entry.row.clone());
         let seq = letter.seq;
-        self.add_dead_letter(letter, now);
+        self.add_dead_letter(event, letter, now);
         self.leave_line(line, seq, now);
         if let Some(BlockedGroup { error_code, error, .. }) = kept {
             self.blocked.update(line, now, self.config.retry.longest_ms(), |entry| {

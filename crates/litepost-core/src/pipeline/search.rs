@@ -5,7 +5,6 @@
 
 use std::collections::HashSet;
 
-use super::admit::not_sent_reason;
 use super::types::DeliveryOrder;
 use super::{EventRef, Pipeline};
 use crate::ClockReading;
@@ -121,7 +120,7 @@ impl Pipeline {
             is_first_of_group
                 && (mode == SendMode::Probe || self.suspects.may_try(group_hash, event.seq, suspects_due_by))
                 && !is_blocked_as_suspect()
-                && not_sent_reason(event, order, &self.decisions, &self.applied, now).is_none()
+                && self.reason_not_to_send(event, order, now).is_none()
         };
 
         let queued_events = self.slots[slot_index].events(order).with_offsets();

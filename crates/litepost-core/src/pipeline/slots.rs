@@ -127,19 +127,19 @@ impl ConnectionSlot {
         self.queue_turns = TURNS_AFTER_REJECTED_RETRY;
     }
 
-    /// Takes the next batch out of the queue, within the limits and `room` bytes; a single event that exceeds them is sent
+    /// Takes the next batch out of the queue, within the limits, `max_events` and `room` bytes; a single event that exceeds them is sent
     /// alone. Ends before an event that is not to be tried: see `Pipeline::settle_untried`.
     pub(super) fn take(
         &mut self,
         order: DeliveryOrder,
         config: &PipelineConfig,
         decisions: &OperatorDecisions,
-        room: usize,
+        (max_events, room): (usize, usize),
         applied: &AppliedEvents,
         now: ClockReading,
     ) -> Vec<EventRef> {
         let limit = if self.is_per_event { 1 } else { self.limit[index(order)].unwrap_or(usize::MAX) };
-        let limit = limit.min(self.bisection(order).max_events());
+        let limit = limit.min(self.bisection(order).max_events()).min(max_events);
         let (most, bytes_max) = (limit.min(config.batch_events.max(1)), room.min(config.batch_bytes));
         let queue = self.events_mut(order);
         let mut events = Vec::with_capacity(most.min(queue.len_max()));

@@ -91,8 +91,10 @@ pub enum OnDead {
     /// Its later events are delivered.
     #[default]
     Continue,
-    /// Its later events are held until an operator decides.
+    /// Its later events are held until an operator releases them.
     Hold,
+    /// If the event has a key, its later events are held until its dead letter is replayed or given up.
+    HoldKeyed,
 }
 
 /// The durable state of one lane, as loaded from `litepost_cursor` and `litepost_blocked`.
@@ -148,6 +150,9 @@ impl OperatorDecisions {
     /// whatever `on_dead` says, unless the rejection asks for no pause: that means that the key's next event is in doubt too.
     #[doc(hidden)]
     pub const MAY_BE_APPLIED: &'static str = "may_be_applied";
+
+    /// The `error_code` of a table whose next statement names another table, and waits for an earlier statement of that.
+    pub const WAITING_FOR_TABLE: &'static str = "waiting_for_table";
 
     /// Whether `event` waits until an operator resumes its topic or key.
     #[must_use]

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use litepost_core::pipeline::LaneState;
-use litepost_core::{Millis, Pipeline, Seq, StopReason, Unavailable};
+use litepost_core::pipeline::{LaneState, StoredDeadKeys};
+use litepost_core::{Millis, Ordering, Pipeline, Seq, StopReason, Unavailable};
 use litepost_store::LoadedLane;
 use litepost_store::breaker::BreakerState;
 use litepost_store::lanes::{FormerAssignment, Lease};
@@ -37,6 +37,8 @@ pub(crate) struct InitialLaneState {
     pub(super) has_unloaded_scheduled_events: bool,
     /// Whether a `where` has ever left an event out.
     pub(super) has_left_out_events: bool,
+    /// See [`Pipeline::watch_dead_keys`], which takes them.
+    pub(super) dead_keys: StoredDeadKeys,
     /// Whether the stored state shows no outage.
     pub(super) is_healthy: bool,
     /// See [`litepost_store::LaneWrite::last_operation`].
@@ -104,6 +106,13 @@ impl LaneTask {
             return Err(Unavailable::stopped(StopReason::OutboxBehind, &cause, RESTORED_REMEDY).message);
         }
 
+        // This follows the read of `head`, so that it has every replay up to there.
+        let destination = Arc::clone(&self.destination);
+        let dead_keys = match self.config.ordering {
+            Ordering::None => StoredDeadKeys::default(),
+            _ => self.writer.call(move |store| store.stored().dead_keys(&destination, settled)).await?,
+        };
+
         let has_reported_health = cursor_row.state_since.is_some();
         let initial_state = InitialLaneState {
             settled,
@@ -120,6 +129,7 @@ impl LaneTask {
             schedule_horizon,
             has_unloaded_scheduled_events,
             has_left_out_events,
+            dead_keys,
             is_healthy: BreakerState::of(&cursor_row.state) == BreakerState::Closed && has_reported_health,
             last_operation,
         };

@@ -17,7 +17,6 @@ use super::{LaneTask, SessionEnd};
 use crate::destination::DestinationConfig;
 use crate::lease::{AcquireOutcome, HeartbeatWatch};
 use crate::report::DrainOutcome;
-use crate::settings::SuccessionPolicy;
 use crate::writer::WriteError;
 use crate::{clock, slot};
 
@@ -41,11 +40,12 @@ pub fn filters_of(destinations: &[DestinationConfig], is_table_file: bool) -> Ar
         ConfiguredDestination {
             routing: filter,
             start: *start,
-            continues: settings.succession == Some(SuccessionPolicy::Continue),
+            continues: settings.continues,
             is_table_file,
             profile: DestinationProfile {
                 receiver: settings.receiver.clone(),
                 holds: pipeline.on_dead == OnDead::Hold,
+                holds_keyed: pipeline.on_dead == OnDead::HoldKeyed,
             },
         }
     };

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use litepost_core::pipeline::DeliveryOrder;
 use litepost_core::{Event, Lane, Millis, Ordering, Seq, SeqRanges};
+use litepost_store::Store;
 use litepost_store::lanes::{FormerAssignment, Lease};
 use litepost_store::lineage::OutboxLineage;
 use parking_lot::Mutex;
@@ -64,6 +65,8 @@ pub struct SinkContext {
     pub sharing: Option<ResourceSharing>,
     /// Set if the lane waits for the earlier tables of a `db_dir`.
     pub table_gate: Option<Arc<dyn TableGate>>,
+    /// The outbox, if a statement without a key is to follow a dead letter for its row.
+    pub dead_rows: Option<Arc<dyn Store>>,
     /// Changes when the destination is rewound or forgotten, and so is meant to get events again.
     pub restarts: i64,
     /// The outbox's adoptions and failovers.
@@ -106,6 +109,7 @@ impl SinkContext {
             is_table: false,
             sharing: None,
             table_gate: None,
+            dead_rows: None,
             restarts: 0,
             lineage: Arc::default(),
             writer: None,

@@ -137,7 +137,7 @@ pub(crate) fn read_scheduled(
 /// Counts a lane's blocked groups, except for the scheduled events that are due after `due_by`.
 pub(crate) fn count_blocked(db: &Db, destination: &str, lane: u32, due_by: Millis) -> Result<usize, StoreError> {
     let sql = "SELECT count(*) FROM litepost_blocked WHERE destination = $1 AND lane = $2 \
-        AND (state <> 'scheduled' OR next_attempt <= $3)";
+        AND (state <> 'scheduled' OR next_attempt <= $3) AND (state <> 'held' OR waiting > 0)";
     let count = db
         .query_first(DOING, sql, &[&destination, &i64::from(lane), &due_by.0])?
         .map_or(Ok(0_i64), |row| row.column(0))?;

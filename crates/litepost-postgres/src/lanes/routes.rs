@@ -1,6 +1,6 @@
 //! The SQL behind the rules of [`litepost_store::routing`].
 
-use litepost_core::pipeline::{BlockedGroup, LaneState};
+use litepost_core::pipeline::{BlockedGroup, LaneState, StoredDeadKeys};
 use litepost_core::{Millis, OrderingGroup, Seq, SeqRanges};
 use litepost_store::StoredState;
 use litepost_store::health::ReachedLimit;
@@ -169,6 +169,16 @@ impl StoredState for Db {
             AND destination = ANY(ARRAY(SELECT destination FROM litepost_cursor WHERE lane = 0 AND $3 IN (destination, '')))";
         let destination = destination.unwrap_or_default();
         self.query(READING, sql, &[&after.0, &last.0, &destination])?.iter().map(|row| row.column(0).map(Seq)).collect()
+    }
+
+    fn dead_keys(&self, destination: &str, replays_after: Seq) -> Result<StoredDeadKeys, StoreError> {
+        let sql = "SELECT key, seq, replayed_as FROM litepost_dead \
+            WHERE destination = $1 AND key IS NOT NULL AND discarded_at IS NULL AND (replayed_at IS NULL OR replayed_as > $2)";
+        let mut dead_keys = StoredDeadKeys::default();
+        for row in self.query(READING, sql, &[&destination, &replays_after.0])? {
+            dead_keys.add(&row.column::<String>(0)?, row.seq(1)?, row.column::<Option<i64>>(2)?.map(Seq));
+        }
+        Ok(dead_keys)
     }
 
     fn dead_reader(&self) -> Option<Box<dyn DeadRead + '_>> {

@@ -134,20 +134,6 @@ impl StateRead for PostgresSnapshot<'_> {
         self.query_row(dead::DOING, &sql, &[&dead_id], |row| Ok((decode_dead_summary(row)?, row.column(15)?)))
     }
 
-    fn each_dead_before(
-        &self,
-        destination: &str,
-        before: Seq,
-        visit: &mut dyn FnMut(DeadSummary) -> ControlFlow<()>,
-    ) -> Result<(), StoreError> {
-        let sql = format!(
-            "SELECT {SUMMARY_COLUMNS} FROM litepost_dead WHERE destination = $1 AND seq < $2 ORDER BY seq DESC, dead_id DESC"
-        );
-        self.tx.for_each_row(dead::DOING, &sql, &[&destination, &before.0], |row| {
-            decode_dead_summary(row).map(&mut *visit)
-        })
-    }
-
     /// The newest `limit` matching entries, oldest first.
     fn audit_entries(
         &self,

@@ -371,8 +371,8 @@ keys! {
         #[scope = Delivery]
         backoff_cap_minutes: BoundedCount<1, 525_600>,
         /// What happens to a key's later events when one becomes a dead letter: `continue` delivers them; `hold` blocks
-        /// them until an operator releases the key.
-        #[default = "\"continue\""]
+        /// them, or the topic of an event without a key, until an operator replays the dead letter or resumes them.
+        #[default = "SQL statements [wait for a dead one](../fix-a-problem/failures.md#held-keys) of their key; other events continue"]
         #[scope = Delivery]
         on_dead: OnDead,
         /// Number of dead letters in an outbox file above which `litepost status` and `litepost check` raise an alarm.
@@ -383,7 +383,7 @@ keys! {
         /// Where a new destination starts in the log: at the oldest event (`earliest`), at the next event (`now`), or
         /// at the first event written at or after a given time; a future time means `now`. `continue` is `earliest`, except that a sink
         /// [skips what another one has settled](../operate/changing-the-configuration.md#move-a-topic) of a topic that it takes over.
-        #[default = "\"earliest\""]
+        #[default = "\"continue\""]
         #[scope = Delivery]
         start: StartSetting,
         /// How long an unresponsive relay keeps its lanes before another relay can take them over.

@@ -51,10 +51,7 @@ mod webhook;
 mod words;
 mod writer;
 
-pub use litepost_engine::settings::OnCopy;
 #[doc(hidden)]
-pub use litepost_engine::settings::SuccessionPolicy;
-
 pub use admin::AdminConfig;
 pub use admin_values::{AdminToken, HeartbeatUrl, ListenAddress};
 pub use build::{AdminBuilder, AppBuilder, ConfigBuilder, ReplicaBuilder, RetryBuilder, TableBuilder, TargetBuilder};
@@ -67,6 +64,7 @@ pub use keys::{
     UnroutedOptions,
 };
 pub use litepost::location::{database_path, is_pattern};
+pub use litepost_engine::settings::OnCopy;
 pub use load::{Config, FILE_NAMES, LoadPurpose};
 pub use policy::{BatchingPolicy, DeliveryPolicy, FilePolicy};
 #[doc(hidden)]

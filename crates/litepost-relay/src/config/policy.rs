@@ -119,6 +119,17 @@ impl DeliveryPolicy {
         }
     }
 
+    /// As [`DeliveryPolicy::of`], with the defaults of a destination that executes statements if `takes_statements`.
+    pub(crate) fn of_destination(
+        keys: &DeliveryKeys,
+        retry: &RetryKeys,
+        minutes: bool,
+        takes_statements: bool,
+    ) -> Self {
+        let policy = Self::of(keys, retry, minutes);
+        if takes_statements && keys.on_dead.is_none() { Self { on_dead: OnDead::HoldKeyed, ..policy } } else { policy }
+    }
+
     /// How events are assigned to lanes.
     #[must_use]
     pub fn split(&self) -> LaneAssignment {

@@ -2,7 +2,6 @@
 //!
 //! Invariants: the hash is stored, so its input must never change; no credential and no value of a variable goes into it.
 
-use litepost_engine::settings::SuccessionPolicy;
 use serde_json::{Value as Json, json};
 
 use super::connection::BuiltDestination;
@@ -44,12 +43,9 @@ pub(super) fn apply(built: &mut BuiltDestination, kind: &SinkType, app: &AppSpec
     // The destination's `start` overrides the app's.
     let level_with_start = [&target.level, &app.level].into_iter().find(|level| level.delivery.start.is_some());
     // With `start` omitted or "continue", the sink may succeed an earlier one. Any other `start` goes into the hash.
-    let (start, succession) = match level_with_start {
-        None => (None, Some(SuccessionPolicy::Unspecified)),
-        Some(level) if level.continues => (None, Some(SuccessionPolicy::Continue)),
-        Some(level) => (level.delivery.start.as_ref().map(|setting| setting.value), None),
-    };
-    let start = start.map(|start| match start {
+    let start = level_with_start.filter(|level| !level.continues).and_then(|level| level.delivery.start.as_ref());
+    let continues = start.is_none();
+    let start = start.map(|start| match start.value {
         StartSetting::Earliest => json!("earliest"),
         StartSetting::Now => json!("now"),
         StartSetting::At(time) => json!(time),
@@ -62,10 +58,9 @@ pub(super) fn apply(built: &mut BuiltDestination, kind: &SinkType, app: &AppSpec
     let hash = hex::encode(&digest.as_ref()[..16]);
 
     // A reload detects changed settings by the fingerprint.
-    let continues_predecessor = succession == Some(SuccessionPolicy::Continue);
-    built.fingerprint = built.fingerprint.wrapping_add(continues_predecessor.into());
+    built.fingerprint = built.fingerprint.wrapping_add(continues.into());
     built.settings.receiver = Some(hash);
-    built.settings.succession = succession;
+    built.settings.continues = continues;
 }
 
 /// A value as it is written in the file, with its `${…}` unresolved and without credentials.

@@ -288,7 +288,7 @@ fn destination(
             }
             ConfiguredTable {
                 name: table.name.clone(),
-                policy: DeliveryPolicy::of(&delivery, &retry, minutes),
+                policy: DeliveryPolicy::of_destination(&delivery, &retry, minutes, target.takes_statements()),
                 file: delivery,
             }
         })
@@ -301,7 +301,7 @@ fn destination(
     super::keyed::apply(&mut built, app, target, problems);
     super::receiver::apply(&mut built, kind, app, target);
     let connection::BuiltDestination { factory, fingerprint, settings } = built;
-    let mut policy = DeliveryPolicy::of(&delivery, &retry, minutes);
+    let mut policy = DeliveryPolicy::of_destination(&delivery, &retry, minutes, target.takes_statements());
     super::webhook::extend_timeout(target, &delivery, &mut policy);
     if factory.capabilities().needs_watermark
         && policy.concurrency > 1

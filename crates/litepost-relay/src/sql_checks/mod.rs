@@ -41,6 +41,8 @@ pub(crate) struct CheckedFactory {
     pub(crate) earlier_files: Arc<[PathBuf]>,
     /// Whether sqloutbox would have sent this file's INSERTs as `INSERT OR IGNORE`.
     pub(crate) drops_bad_rows: bool,
+    /// Whether a statement without a key follows a dead letter for its row.
+    pub(crate) follows_dead_rows: bool,
 }
 
 impl SinkFactory for CheckedFactory {
@@ -62,7 +64,8 @@ impl SinkFactory for CheckedFactory {
                 return Err(Unavailable::stopped(StopReason::Renamed, &message, &hint));
             }
 
-            let inner = self.inner.connect(context).await?;
+            let dead_rows = self.follows_dead_rows.then(|| self.outbox.store().into());
+            let inner = self.inner.connect(&SinkContext { dead_rows, ..context.clone() }).await?;
             let moved_table_check = MovedTableCheck::new(
                 Arc::clone(&self.inner),
                 self.outbox.clone(),

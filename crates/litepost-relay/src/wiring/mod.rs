@@ -7,7 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use litepost::limits::ByteLimit;
-use litepost_core::{BreakerPolicy, LaneAssignment, PipelineConfig, TopicFilter};
+use litepost_core::pipeline::OnDead;
+use litepost_core::{BreakerPolicy, LaneAssignment, Ordering, PipelineConfig, TopicFilter};
 use litepost_engine::settings::DestinationSettings;
 use litepost_replicate::changes::CaptureDeclaration;
 use litepost_store::lanes::DestinationFilter;
@@ -164,7 +165,7 @@ fn one(config: &Config, file: &OutboxFile, destination: &Destination, policy: &D
     let LaneAssignment { lanes, ordering, priority } = policy.split();
     let mut configured = DestinationConfig {
         name: destination.name.clone(),
-        factory: factory(config, file, destination),
+        factory: factory(config, file, destination, policy),
         pipeline: PipelineConfig {
             ordering,
             priority,
@@ -226,7 +227,12 @@ fn tenant(config: &Config, file: &OutboxFile) -> Option<Arc<str>> {
     Some(pattern.name_of(file.location.file()?).into())
 }
 
-fn factory(config: &Config, file: &OutboxFile, destination: &Destination) -> Arc<dyn SinkFactory> {
+fn factory(
+    config: &Config,
+    file: &OutboxFile,
+    destination: &Destination,
+    policy: &DeliveryPolicy,
+) -> Arc<dyn SinkFactory> {
     let inner = Arc::clone(&destination.factory);
     if !destination.kind.statements || destination.is_replica() {
         return inner;
@@ -254,6 +260,7 @@ fn factory(config: &Config, file: &OutboxFile, destination: &Destination) -> Arc
             .filter_map(|table| Some(file.location.file()?.with_file_name(format!("{}.db", table.name))))
             .collect(),
         drops_bad_rows: rank.is_some_and(|rank| destination.tables[rank].allows_outbox_seq()),
+        follows_dead_rows: policy.on_dead == OnDead::HoldKeyed && policy.ordering != Ordering::None,
     })
 }
 

@@ -106,7 +106,7 @@ fn edit_in_order(world: &World<'_>, slot: usize, key: usize) {
     };
     let body = NewBody { headers: Some(Some(format!(r#"{{"edit":{dead_id}}}"#))), ..NewBody::default() };
     if let Err(OperationError::Store(error)) =
-        operator(world).run(&Operation::Edit { dead_id, body, in_order: true }, drop)
+        operator(world).run(&Operation::Edit { dead_id, body, in_order: true, out_of_order: false }, drop)
     {
         unless_refused::<()>(Err(error));
     }

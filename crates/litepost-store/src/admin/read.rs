@@ -95,14 +95,6 @@ pub trait StateRead {
     /// A dead letter without its body, and the size of its payload and headers in bytes.
     fn dead_summary(&self, dead_id: i64) -> Result<Option<(DeadSummary, i64)>, StoreError>;
 
-    /// Visits the destination's dead letters before `before`, highest position first, until `visit` breaks.
-    fn each_dead_before(
-        &self,
-        destination: &str,
-        before: Seq,
-        visit: &mut dyn FnMut(DeadSummary) -> ControlFlow<()>,
-    ) -> Result<(), StoreError>;
-
     /// The topics of which the destination has delivered events.
     fn delivered_topics(&self, destination: &str) -> Result<Vec<String>, StoreError> {
         self.stored().delivered_topics(destination)

@@ -1,73 +1,25 @@
-//! Replays, discards and purges any number of dead letters.
+//! Discards and purges any number of dead letters.
 //!
 //! Invariants: the selection is made once, without the write lock; each chunk checks its dead letters again and has its
 //! own audit entry. If a dead letter that is named by id is missing or resolved, nothing changes.
 
-use std::collections::HashSet;
-use std::time::Duration;
+use std::collections::hash_map::Entry;
+use std::collections::{HashMap, HashSet};
 
-use litepost_core::{Millis, Seq};
+use litepost_core::pipeline::OvertakingEvent;
+use litepost_core::{Millis, Seq, key_hash};
 use serde_json::{Value as Json, json};
 
+use super::Operator;
 use super::chunks::TransactionBudget;
 use super::operator::OperationTx;
-use super::replay::{ReplayAppender, read_unresolved_letter};
-use super::{NewBody, Operator, ReplayedDeadLetter};
-use crate::admin::CommitOrder;
+use super::replay::read_unresolved_letter;
+use crate::admin::{AdminTx, CommitOrder};
 use crate::dead::{DeadFilter, DeadSummary};
 use crate::routing::undelivered::UndeliveredReason;
-use crate::{StoreError, clock};
+use crate::{StoreError, clock, overtaken};
 
 impl Operator {
-    /// Replays the unresolved dead letters that `filter` selects, at most `filter.limit`, in the order of the log.
-    /// After an error, earlier chunks stay replayed.
-    pub fn replay(&mut self, filter: &DeadFilter) -> Result<Vec<ReplayedDeadLetter>, StoreError> {
-        let mut letters = Vec::new();
-        self.replay_each(filter, None, |chunk| letters.extend(chunk))?;
-        Ok(letters)
-    }
-
-    /// As [`Operator::replay`], in constant memory: `on_chunk` receives every chunk once it is committed. With an
-    /// `interval`, a chunk is one dead letter, and chunks are that far apart.
-    pub fn replay_each(
-        &mut self,
-        filter: &DeadFilter,
-        interval: Option<Duration>,
-        mut on_chunk: impl FnMut(Vec<ReplayedDeadLetter>),
-    ) -> Result<(), StoreError> {
-        let mut filter = unresolved_in_log_order(filter);
-        let mut appender = ReplayAppender::default();
-
-        // A dead letter that the destination may have applied must go before the events that it holds up.
-        let in_order_replays = self.replay_in_doubt_groups(&filter)?;
-        let replayed_ids: HashSet<i64> = in_order_replays.iter().map(|replay| replay.dead_id).collect();
-        if !replayed_ids.is_empty() {
-            on_chunk(in_order_replays);
-
-            let selects_by_id = !filter.ids.is_empty();
-            filter.ids.retain(|id| !replayed_ids.contains(id));
-            // A dry run has not resolved them, so they are selected again.
-            if !self.dry_run {
-                filter.limit -= u32::try_from(replayed_ids.len()).unwrap_or(u32::MAX).min(filter.limit);
-            }
-            let is_selection_exhausted = (selects_by_id && filter.ids.is_empty()) || filter.limit == 0;
-            if is_selection_exhausted {
-                return Ok(());
-            }
-        }
-
-        let replay_letter = |tx: OperationTx<'_>, letter: DeadSummary, bytes| {
-            let no_edits = NewBody::default();
-            appender.append(tx, &letter, bytes, &no_edits)
-        };
-        let build_audit_detail = |replays: &[ReplayedDeadLetter]| json!({ "letters": replays });
-        let report_new_replays = |mut replays: Vec<ReplayedDeadLetter>| {
-            replays.retain(|replay| !replayed_ids.contains(&replay.dead_id));
-            on_chunk(replays);
-        };
-        self.apply_in_chunks("replay", &filter, interval, replay_letter, build_audit_detail, report_new_replays)
-    }
-
     /// Marks the selected dead letters as resolved, and keeps them. After an error, earlier chunks stay discarded.
     pub fn discard(&mut self, filter: &DeadFilter) -> Result<Vec<DeadSummary>, StoreError> {
         let mut letters = Vec::new();
@@ -75,12 +27,13 @@ impl Operator {
         Ok(letters)
     }
 
-    /// As [`Operator::discard`], in constant memory: `on_chunk` receives every chunk once it is committed.
+    /// As [`Operator::discard`], but `on_chunk` receives every chunk once it is committed. Returns the number of held keys
+    /// that this releases.
     pub fn discard_each(
         &mut self,
         filter: &DeadFilter,
-        on_chunk: impl FnMut(Vec<DeadSummary>),
-    ) -> Result<(), StoreError> {
+        mut on_chunk: impl FnMut(Vec<DeadSummary>),
+    ) -> Result<usize, StoreError> {
         let now = clock::wall();
         let discard_letter = |tx: OperationTx<'_>, letter: DeadSummary, _bytes| {
             tx.write(|tx| tx.discard(letter.dead_id, now)).map(|()| letter)
@@ -90,17 +43,19 @@ impl Operator {
             json!({ "dead_ids": dead_ids })
         };
 
-        let unresolved_filter = unresolved_in_log_order(filter);
-        let chunk_interval = None;
+        let mut previewed_ids = HashSet::new();
+        let report_chunk = |letters: Vec<DeadSummary>| {
+            previewed_ids.extend(letters.iter().filter(|_| self.dry_run).map(|letter| letter.dead_id));
+            on_chunk(letters);
+        };
         self.apply_in_chunks(
             "discard",
-            &unresolved_filter,
-            chunk_interval,
+            &unresolved_in_log_order(filter),
             discard_letter,
             build_audit_detail,
-            on_chunk,
+            report_chunk,
         )?;
-        self.release_resolved_groups(filter.destination.as_deref())
+        self.release_discarded(filter.destination.as_deref(), &previewed_ids)
     }
 
     /// Deletes dead letters that are replayed or discarded and older than `older_than_ms`, at most
@@ -110,6 +65,7 @@ impl Operator {
         let dead_until = filter.dead_until.map_or(cutoff, |until| until.min(cutoff));
         let resolved_filter = DeadFilter { done: Some(true), dead_until: Some(dead_until), ..filter.clone() };
 
+        let mut open_keys_by_destination = HashMap::new();
         let purge_letter = |tx: OperationTx<'_>, letter: DeadSummary, _bytes| {
             let was_appended_again = letter.replayed_as > Some(letter.seq);
             let was_replayed_in_place = letter.replayed_as == Some(letter.seq);
@@ -122,6 +78,7 @@ impl Operator {
                 if !was_replayed_in_place {
                     tx.record_undelivered(&letter.destination, UndeliveredReason::Purged, letter.seq..=letter.seq)?;
                 }
+                update_overtaken_record(tx, &letter, &mut open_keys_by_destination)?;
                 tx.purge(&letter.destination, letter.dead_id)
             })?;
             Ok(letter.dead_id)
@@ -130,25 +87,21 @@ impl Operator {
 
         let mut purged_count = 0;
         let count_chunk = |dead_ids: Vec<i64>| purged_count += dead_ids.len();
-        let chunk_interval = None;
-        self.apply_in_chunks("purge", &resolved_filter, chunk_interval, purge_letter, build_audit_detail, count_chunk)?;
+        self.apply_in_chunks("purge", &resolved_filter, purge_letter, build_audit_detail, count_chunk)?;
         Ok(purged_count)
     }
 
     /// Calls `apply` with each selected dead letter and its size in bytes, in short audited transactions. `on_chunk`
-    /// receives the results of each transaction after its commit. An `interval` limits the rate to one dead letter per
-    /// interval, except in a dry run.
+    /// receives the results of each transaction after its commit.
     fn apply_in_chunks<T>(
         &self,
         action: &'static str,
         filter: &DeadFilter,
-        interval: Option<Duration>,
         mut apply: impl FnMut(OperationTx<'_>, DeadSummary, i64) -> Result<T, StoreError>,
         build_audit_detail: impl Fn(&[T]) -> Json,
         mut on_chunk: impl FnMut(Vec<T>),
     ) -> Result<(), StoreError> {
         let selects_by_id = !filter.ids.is_empty();
-        let interval = interval.filter(|_| !self.dry_run);
 
         // If a dead letter that is named by id is missing or resolved, nothing may change.
         let requires_unresolved = selects_by_id && filter.done == Some(false);
@@ -185,7 +138,7 @@ impl Operator {
                         results.push(result);
                         budget.add_bytes(bytes);
                     }
-                    if budget.is_full() || interval.is_some() {
+                    if budget.is_full() {
                         break;
                     }
                 }
@@ -196,7 +149,6 @@ impl Operator {
                 Ok(((results, budget), audit_detail))
             };
 
-            // A relay syncs the log before it delivers a replay, so nothing depends on an unsynced chunk.
             let (results, budget) =
                 self.run_audited(action, filter.destination.as_deref(), CommitOrder::VisibleFirst, apply_chunk)?;
             on_chunk(results);
@@ -205,16 +157,36 @@ impl Operator {
             if remaining_rows.peek().is_none() {
                 return Ok(());
             }
-            match interval {
-                Some(interval) => std::thread::sleep(interval),
-                None => self.yield_write_lock(&budget),
-            }
+            self.yield_write_lock(&budget);
         }
     }
 }
 
+/// Keeps the evidence that a purged letter's replay has overtaken an open one of its key, or deletes a record that no open one needs.
+fn update_overtaken_record(
+    tx: &dyn AdminTx,
+    letter: &DeadSummary,
+    open_keys_by_destination: &mut HashMap<String, (String, HashSet<u64>)>,
+) -> Result<(), StoreError> {
+    let Some(key_hash) = letter.key.as_deref().map(key_hash) else { return Ok(()) };
+    let (state_name, open_keys) = match open_keys_by_destination.entry(letter.destination.clone()) {
+        Entry::Occupied(entry) => entry.into_mut(),
+        Entry::Vacant(entry) => {
+            let dead_keys = tx.stored().dead_keys(&letter.destination, /* replays_after */ Seq(i64::MAX))?;
+            let open_keys = dead_keys.open_letters.into_iter().map(|(key_hash, _)| key_hash).collect();
+            entry.insert((tx.state_name(&letter.destination)?, open_keys))
+        }
+    };
+
+    match (open_keys.contains(&key_hash), letter.replayed_as) {
+        (false, _) => overtaken::delete(tx.stored(), state_name, key_hash),
+        (true, Some(_)) => overtaken::save(tx.stored(), state_name, OvertakingEvent { key_hash, seq: letter.seq }),
+        (true, None) => Ok(()),
+    }
+}
+
 /// Narrows `filter` to the dead letters that are neither replayed nor discarded, sorted by position.
-fn unresolved_in_log_order(filter: &DeadFilter) -> DeadFilter {
+pub(super) fn unresolved_in_log_order(filter: &DeadFilter) -> DeadFilter {
     DeadFilter { done: Some(false), in_log_order: true, ..filter.clone() }
 }
 

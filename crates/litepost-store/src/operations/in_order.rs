@@ -1,17 +1,26 @@
-//! Replays dead letters in order, before the events that are held behind them.
+//! Replays dead letters in order, before the later events of their keys.
+//!
+//! [`plain`] takes any selection of dead letters. This module selects by the held groups instead, for `--in-order`.
 //!
 //! A relay delivers an ordering group by position. So a held group is released only when its pending events are, by position, the
 //! replays and then the held events. [`put_back`] does that without appending anything if the log has this order already, and
 //! [`requeue`] in every other case. Invariant: an interruption leaves the order intact, and running the operation again finishes it.
 
 mod all_holds;
+mod go_ahead;
 mod group_letters;
 mod groups;
 mod holds;
 mod kept_holds;
+mod key_history;
+mod plain;
+mod plan;
 mod put_back;
+mod release;
 mod requeue;
 mod selection;
+
+use std::collections::HashSet;
 
 use litepost_core::{OrderingGroup, OrderingGroupKind};
 use serde::Serialize;
@@ -21,10 +30,13 @@ pub(crate) use self::group_letters::LettersByGroup;
 use self::groups::InOrderReplayGroup;
 pub use self::holds::{HeldGroup, HoldingLetter, oldest_hold};
 pub(super) use self::kept_holds::groups_held_after_rewind;
+pub use self::plain::ReplayOptions;
+pub use self::plan::{RefusedReplay, ReplayRefusal};
+pub(super) use self::release::release_skipped;
 use super::chunks::{CHUNK_ROWS_MIN, TransactionBudget};
 use super::operator::OperationTx;
 use super::replay::{ReplayAppender, read_unresolved_letter, unknown_letter_error};
-use super::{NewBody, OperationScope, Operator, ReplayedDeadLetter, refused};
+use super::{NewBody, OperationOutcome, OperationScope, Operator, ReplayedDeadLetter, refused};
 use crate::StoreError;
 use crate::dead::{DeadFilter, DeadSummary};
 use crate::snapshot::Snapshot;
@@ -43,6 +55,22 @@ pub struct InOrderReplayReport {
 pub(super) struct InOrderReplayOutcome {
     pub(super) report: InOrderReplayReport,
     pub(super) left_open_count: usize,
+    /// The selected ones that stay open to keep their keys' order.
+    pub(super) refusals: Vec<RefusedReplay>,
+}
+
+impl InOrderReplayOutcome {
+    /// Runs a plain replay, which returns its refusals, and adds up its chunks.
+    pub(super) fn collect(
+        replay: impl FnOnce(&mut dyn FnMut(OperationOutcome)) -> Result<Vec<RefusedReplay>, StoreError>,
+    ) -> Result<Self, StoreError> {
+        let mut report = InOrderReplayReport { replayed: Vec::new(), put_back: false };
+        let refusals = replay(&mut |outcome| {
+            report.put_back |= matches!(outcome, OperationOutcome::ReplayedInOrder(_));
+            report.replayed.extend_from_slice(outcome.replays());
+        })?;
+        Ok(Self { report, left_open_count: 0, refusals })
+    }
 }
 
 #[derive(Clone, Copy)]
@@ -53,6 +81,8 @@ struct InOrderReplayRequest<'a> {
     selection: &'a DeadFilter,
     /// The id and the new body of the dead letter that is edited.
     edit: Option<(i64, &'a NewBody)>,
+    /// See [`ReplayOptions::out_of_order`].
+    out_of_order: bool,
 }
 
 impl<'a> InOrderReplayRequest<'a> {
@@ -63,10 +93,11 @@ impl<'a> InOrderReplayRequest<'a> {
 }
 
 impl Operator {
-    /// Replays the unresolved dead letters of a key in their original order. If the key is held (`on_dead = "hold"`), they go
-    /// before its held events and it is released. Skipped events that are older than the one that holds it then stay open.
+    /// Replays the unresolved dead letters of a key in their original order, before its pending events, and releases any hold.
+    /// Skipped events that are older than the one that holds it then stay open, and so do those that are overtaken.
     pub fn replay_in_order(&mut self, destination: &str, key: &str) -> Result<InOrderReplayReport, StoreError> {
-        Ok(self.replay_scope_in_order(destination, &OperationScope::Key(key.into()), &DeadFilter::default())?.report)
+        let scope = OperationScope::Key(key.into());
+        Ok(self.replay_scope_in_order(destination, &scope, &DeadFilter::default(), ReplayOptions::default())?.report)
     }
 
     /// As [`Operator::replay_in_order`], for the selected dead letters of a key or of a topic's ordering group. For
@@ -76,32 +107,56 @@ impl Operator {
         destination: &str,
         scope: &OperationScope,
         selection: &DeadFilter,
+        options: ReplayOptions<'_>,
     ) -> Result<InOrderReplayOutcome, StoreError> {
-        self.run_in_order("replay in order", InOrderReplayRequest { destination, scope, selection, edit: None })
+        let ReplayOptions { edit, out_of_order, .. } = options;
+        let request = InOrderReplayRequest { destination, scope, selection, edit, out_of_order };
+        let groups = self.read(|snapshot| groups::select_groups(snapshot, request))?;
+        let selected_ids = groups.iter().flat_map(|group| &group.letters).map(|letter| letter.dead_id).collect();
+        let plans = self.plan_replays(Some(destination), selected_ids, out_of_order)?;
+
+        // The other dead letters of an edit are replayed only with it.
+        let is_edited = |refusal: &&RefusedReplay| edit.is_some_and(|(dead_id, _)| dead_id == refusal.dead_id);
+        if let Some(refusal) = plans.iter().flat_map(|plan| &plan.refusals).find(is_edited) {
+            return InOrderReplayOutcome::collect(|_| Ok(vec![refusal.clone()]));
+        }
+
+        if !groups.is_empty() && groups.iter().all(|group| group.held_group.is_none()) {
+            return InOrderReplayOutcome::collect(|on_chunk| self.run_replays(plans, options, on_chunk));
+        }
+
+        let holding_ids: HashSet<i64> =
+            plans.iter().flat_map(|plan| plan.holding_ids.values().flatten()).copied().collect();
+        let refusals: Vec<RefusedReplay> = plans.into_iter().flat_map(|plan| plan.refusals).collect();
+        let refused_ids: HashSet<i64> = refusals.iter().map(|refusal| refusal.dead_id).collect();
+        let remove_refused = |groups: &mut Vec<InOrderReplayGroup>| {
+            let keeps_hold =
+                |letter: &DeadSummary| refused_ids.contains(&letter.dead_id) && holding_ids.contains(&letter.dead_id);
+            groups.retain_mut(|group| {
+                let stays_held = group.letters.iter().any(keeps_hold);
+                group.letters.retain(|letter| !refused_ids.contains(&letter.dead_id));
+                !stays_held && !group.letters.is_empty()
+            });
+        };
+        Ok(InOrderReplayOutcome { refusals, ..self.replay_held_groups(request, groups, remove_refused)? })
     }
 
-    /// Replays in order the key of a dead letter, or its topic if it has no key, and gives that dead letter another body.
-    pub(super) fn edit_in_order(
+    /// Replays the selected groups in as many transactions as they need, without the dead letters that `remove_refused` takes out.
+    fn replay_held_groups(
         &self,
-        letter: &DeadSummary,
-        body: &NewBody,
-        selection: &DeadFilter,
-    ) -> Result<InOrderReplayOutcome, StoreError> {
-        let scope = letter.key.clone().map_or_else(|| OperationScope::Topic(letter.topic.clone()), OperationScope::Key);
-        let edit = Some((letter.dead_id, body));
-        self.run_in_order(
-            "edit",
-            InOrderReplayRequest { destination: &letter.destination, scope: &scope, selection, edit },
-        )
-    }
-
-    /// Selects the dead letters of `request`, and replays them in order in as many transactions as they need.
-    fn run_in_order(
-        &self,
-        action: &'static str,
         request: InOrderReplayRequest<'_>,
+        mut remaining_groups: Vec<InOrderReplayGroup>,
+        remove_refused: impl Fn(&mut Vec<InOrderReplayGroup>),
     ) -> Result<InOrderReplayOutcome, StoreError> {
-        let mut remaining_groups = self.read(|snapshot| groups::select_groups(snapshot, request))?;
+        let action = if request.edit.is_some() { "edit" } else { "replay in order" };
+        let mut report = InOrderReplayReport { replayed: Vec::new(), put_back: false };
+        let mut left_open_count = self.read(|snapshot| count_left_unresolved(snapshot, request, &remaining_groups))?;
+        let has_selection = !remaining_groups.is_empty();
+        remove_refused(&mut remaining_groups);
+        if has_selection && remaining_groups.is_empty() {
+            return Ok(InOrderReplayOutcome { report, left_open_count, refusals: Vec::new() });
+        }
+
         let has_many_letters = count_letters(&remaining_groups) > CHUNK_ROWS_MIN;
         if (has_many_letters || remaining_groups.len() > 1) && !self.dry_run {
             // This may take several transactions, so a dry run finds any refusal before the first one commits.
@@ -114,8 +169,6 @@ impl Operator {
             done: Some(false),
             ..letter_filter(request.destination, request.scope)
         });
-        let mut report = InOrderReplayReport { replayed: Vec::new(), put_back: false };
-        let mut left_open_count = self.read(|snapshot| count_left_unresolved(snapshot, request, &remaining_groups))?;
 
         loop {
             let (chunk_report, budget) = self.with_exclusive_lanes(action, request.destination, |tx| {
@@ -126,18 +179,13 @@ impl Operator {
                 {
                     remaining_groups = groups::select_groups(&*tx, request)?;
                     left_open_count = count_left_unresolved(&*tx, request, &remaining_groups)?;
+                    remove_refused(&mut remaining_groups);
                 }
                 let (chunk_report, budget) = replay_chunk(tx, request, &mut remaining_groups)?;
 
-                let replays = &chunk_report.replayed;
-                let mut audit_detail = json!({ "letters": replays, "put_back": chunk_report.put_back });
+                let mut audit_detail = plain::audit_detail(&chunk_report, request.edit, request.out_of_order);
                 if *request.scope != OperationScope::Destination {
                     audit_detail[request.scope.kind()] = json!(request.scope.name());
-                }
-                if let Some((edited_id, body)) = request.edit {
-                    audit_detail["letter"] = json!(replays.iter().find(|replay| replay.dead_id == edited_id));
-                    audit_detail["payload"] = json!(body.payload.is_some());
-                    audit_detail["headers"] = json!(body.headers.is_some());
                 }
                 Ok(((chunk_report, budget), audit_detail))
             })?;
@@ -150,7 +198,7 @@ impl Operator {
 
             if remaining_groups.is_empty() {
                 report.replayed.sort_by_key(|replay| replay.replayed_as);
-                return Ok(InOrderReplayOutcome { report, left_open_count });
+                return Ok(InOrderReplayOutcome { report, left_open_count, refusals: Vec::new() });
             }
             self.yield_write_lock(&budget);
         }
@@ -164,7 +212,7 @@ pub fn has_letters_to_replay(
     scope: &OperationScope,
     selection: &DeadFilter,
 ) -> Result<bool, StoreError> {
-    let request = InOrderReplayRequest { destination, scope, selection, edit: None };
+    let request = InOrderReplayRequest { destination, scope, selection, edit: None, out_of_order: false };
     // Resolved ones count, because a replay may be waiting.
     let has_letters = snapshot.count_dead(&letter_filter(destination, scope))? > 0;
     Ok(has_letters && !groups::select_groups(snapshot, request)?.is_empty())
@@ -297,7 +345,9 @@ fn replay_chunk(
                     Some(decisions) => decisions,
                     unread => unread.insert(tx.decisions(request.destination)?),
                 };
-                requeue::requeue_group(tx, request, &held_group, &letters, decisions, &mut appender, &mut budget)?
+                let pending_group = requeue::PendingGroup { blocked_group: &held_group, known_seqs: None, decisions };
+                requeue::requeue_group(tx, request, pending_group, &letters, &mut appender, &mut budget)?
+                    .ok_or_else(|| requeue::too_large_error(&held_group))?
             }
         };
 

@@ -7,12 +7,11 @@
 use litepost_core::pipeline::BlockedState;
 use litepost_core::{Event, OrderingGroup, Seq};
 use serde::Serialize;
-use serde_json::json;
 
 use super::cursors::head;
 use super::operator::OperationTx;
-use super::{Operator, refused};
-use crate::admin::{CommitOrder, KeyFilter};
+use super::refused;
+use crate::admin::KeyFilter;
 use crate::dead::DeadSummary;
 use crate::snapshot::Snapshot;
 use crate::{StoreError, StoredValue, clock};
@@ -30,7 +29,7 @@ pub struct ReplayedDeadLetter {
     pub seq: Seq,
     /// Its new position; the old one if it was put back into its ordering group.
     pub replayed_as: Seq,
-    /// Whether its key is held behind a dead letter (`on_dead = "hold"`), so that it waits until an operator resumes it.
+    /// Whether its key is paused or held, so that it waits until an operator resumes it.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub waits: bool,
 }
@@ -52,26 +51,6 @@ pub struct NewBody {
     pub headers: Option<Option<String>>,
 }
 
-impl Operator {
-    /// Replays one dead letter with another body. The dead letter keeps the old one.
-    pub fn replay_edited(&mut self, dead_id: i64, body: &NewBody) -> Result<ReplayedDeadLetter, StoreError> {
-        // The audit entry takes its destination from `audit_detail`, once the dead letter has been read.
-        let destination = None;
-        self.run_audited("edit", destination, CommitOrder::DurableFirst, |tx| {
-            let (letter, bytes) = read_unresolved_letter(&*tx, dead_id)?;
-            let replay = ReplayAppender::default().append(tx, &letter, bytes, body)?;
-
-            let audit_detail = json!({
-                "destination": letter.destination,
-                "letter": replay,
-                "payload": body.payload.is_some(),
-                "headers": body.headers.is_some(),
-            });
-            Ok((replay, audit_detail))
-        })
-    }
-}
-
 /// A dead letter and its size. Fails unless it exists and is neither replayed nor discarded.
 pub(super) fn read_unresolved_letter(snapshot: &dyn Snapshot, dead_id: i64) -> Result<(DeadSummary, i64), StoreError> {
     let Some((letter, bytes)) = snapshot.dead_summary(dead_id)? else { return Err(unknown_letter_error(dead_id)) };
@@ -90,6 +69,13 @@ pub(super) fn read_unresolved_letter(snapshot: &dyn Snapshot, dead_id: i64) -> R
 
 pub(super) fn unknown_letter_error(dead_id: i64) -> StoreError {
     refused(format!("there is no dead letter {dead_id}"), "run `litepost dead list` to see the dead letters")
+}
+
+pub(super) fn unregistered_destination_error(letter: &DeadSummary) -> StoreError {
+    refused(
+        format!("destination {} of dead letter {} is no longer registered", letter.destination, letter.dead_id),
+        "start the relay once to register that destination, or export the dead letter and enqueue its event again",
+    )
 }
 
 /// Builds a stand-in for the replay of `letter` at `seq`, with only the fields that decide its lane and ordering group.
@@ -130,10 +116,7 @@ impl ReplayAppender {
     ) -> Result<ReplayedDeadLetter, StoreError> {
         // Nobody would deliver or miss a replay for an unknown destination.
         let lane_assignment = tx.split(&letter.destination).map_err(|error| match error {
-            StoreError::UnknownDestination { .. } => refused(
-                format!("destination {} of dead letter {} is no longer registered", letter.destination, letter.dead_id),
-                "start the relay once to register that destination, or export the dead letter and enqueue its event again",
-            ),
+            StoreError::UnknownDestination { .. } => unregistered_destination_error(letter),
             other_error => other_error,
         })?;
 

@@ -12,10 +12,12 @@ use super::lane::LaneView;
 use super::queue::BlockedKeyPlan;
 use super::routes::{LaneRoute, RoutingHistory};
 use super::writers::{self, PredecessorRoute};
-use super::{ConfiguredDestination, StoredState, detachment_seq, envelope, scan_events, topics, unrouted};
+use super::{
+    ConfiguredDestination, LanePosition, StoredState, detachment_seq, envelope, scan_events, topics, unrouted,
+};
 use crate::StoreError;
 use crate::lanes::{DestinationFilter, StartPosition};
-use crate::operations::HoldingLetter;
+use crate::operations::{HoldingLetter, LettersByGroup};
 use crate::text::quoted;
 
 /// A lane of another destination that takes one of the gained topics.
@@ -160,8 +162,8 @@ impl<'a> GainedEventSources<'a> {
     }
 }
 
-/// Fails if another destination gains a topic that this lane gives up now or gave up earlier, while the lane holds a
-/// key behind a dead letter, or has `on_dead = "hold"` and a pending replay of the topic.
+/// Fails if another destination gains a topic that this lane gives up now or gave up earlier, while the lane holds
+/// events of that topic behind a dead letter, or has a pending replay of the topic that later events must wait for.
 ///
 /// Dead letters and replays belong to their destination and cannot follow, so the later events would overtake them.
 pub(super) fn require_movable(
@@ -190,9 +192,7 @@ pub(super) fn require_movable(
 
     let matches_any = |patterns: &[String], topic: &str| patterns.iter().any(|pattern| topics::matches(pattern, topic));
     let is_moving = |topic: &str| matches_any(&lost_patterns, topic) && matches_any(&gained_by_others, topic);
-    // A key may have events of any topic.
-    let is_affected = |group: &&OrderingGroup| group.kind == OrderingGroupKind::Key || is_moving(&group.name);
-    if let Some(group) = lane_view.held_groups().find(is_affected) {
+    if let Some(group) = find_hold_on_topics(store, lane_view, &is_moving)? {
         let scope_args = format!("{} --{}={}", quoted(name), group.kind.as_str(), quoted(&group.name));
         let assignment = &lane_view.lane.split;
         let holding_letter = match store.dead_reader() {
@@ -210,13 +210,47 @@ pub(super) fn require_movable(
         });
     }
 
-    let holds_on_dead =
-        ConfiguredDestination::find(configs, name).map_or(&route.profile, |config| &config.profile).holds;
-    if !holds_on_dead {
+    let profile = ConfiguredDestination::find(configs, name).map_or(&route.profile, |config| &config.profile);
+    if !profile.holds && !profile.holds_keyed {
         return Ok(());
     }
-    let is_overtaken = |event: &Event| is_moving(&event.topic);
+    let is_overtaken = |event: &Event| is_moving(&event.topic) && (profile.holds || event.key.is_some());
     require_no_replay(store, (lane_view, route), lane_view.settled_through(), "its table or topic moves", is_overtaken)
+}
+
+/// Finds a held group whose holding dead letter, or one of whose waiting events, has a topic that `is_moving`.
+fn find_hold_on_topics<'a>(
+    store: &dyn StoredState,
+    lane_view: &'a LaneView<'_>,
+    is_moving: &dyn Fn(&str) -> bool,
+) -> Result<Option<&'a OrderingGroup>, StoreError> {
+    let held_groups: BTreeSet<&OrderingGroup> = lane_view.held_groups().collect();
+    let Some(reader) = store.dead_reader().filter(|_| !held_groups.is_empty()) else {
+        return Ok(held_groups.first().copied());
+    };
+
+    let mut moving_group = None;
+    scan_events(store, lane_view.settled_through(), lane_view.last_passed_seq(), |envelope| {
+        let event = envelope.event();
+        let blocked_group = lane_view.blocked_group_of(&event).filter(|_| is_moving(&event.topic));
+        moving_group = blocked_group.map(|(group, _)| group).filter(|group| held_groups.contains(group));
+        Ok(if moving_group.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
+    })?;
+    if moving_group.is_some() {
+        return Ok(moving_group);
+    }
+
+    let LanePosition { destination, lane, split: assignment, .. } = lane_view.lane;
+    let group_names = held_groups.iter().map(|group| (*lane, (*group).clone()));
+    let letters = LettersByGroup::read_with(&*reader, destination, assignment.clone(), group_names)?;
+    for group in held_groups {
+        let holding_letter = letters.holding_letter(&*reader, &(*lane, group.clone()))?;
+        let is_moving_topic = group.kind == OrderingGroupKind::Topic && is_moving(&group.name);
+        if is_moving_topic || holding_letter.is_some_and(|letter| is_moving(&letter.topic)) {
+            return Ok(Some(group));
+        }
+    }
+    Ok(None)
 }
 
 /// Fails at the first pending replay that a change would let other events overtake. `is_overtaken` is called in order

@@ -21,6 +21,9 @@ pub struct DestinationProfile {
     /// Whether it has `on_dead = "hold"`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub holds: bool,
+    /// Whether it executes statements and has no `on_dead`, so that only dead letters with a key hold.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub holds_keyed: bool,
 }
 
 impl DestinationProfile {

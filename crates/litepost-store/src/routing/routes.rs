@@ -265,6 +265,15 @@ pub(crate) fn holds_keys(store: &dyn StoredState, destination: &str) -> Result<b
     Ok(load_open_route(store, destination, 0)?.is_some_and(|route| route.profile.holds))
 }
 
+/// The position up to which an interrupted relay may have applied a lane's pending statements. `None` for a sink.
+pub(crate) fn in_doubt_through(
+    store: &dyn StoredState,
+    destination: &str,
+    lane: u32,
+) -> Result<Option<Seq>, StoreError> {
+    Ok(load_open_route(store, destination, lane)?.filter(LaneRoute::is_sql).map(|route| route.in_doubt_through))
+}
+
 /// The filter that a lane applies now, if it has recorded one.
 pub fn filter(store: &dyn StoredState, destination: &str, lane: u32) -> Result<Option<DestinationFilter>, StoreError> {
     Ok(load_open_route(store, destination, lane)?.map(|route| route.filter))

@@ -51,6 +51,7 @@ pub(crate) struct OperationRequest {
     pub(crate) headers: Option<Value>,
     pub(crate) remove_headers: bool,
     pub(crate) in_order: bool,
+    pub(crate) out_of_order: bool,
     pub(crate) older_than_ms: i64,
     pub(crate) seqs: Vec<i64>,
     pub(crate) up_to: Option<i64>,

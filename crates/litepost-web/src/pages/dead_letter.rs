@@ -130,7 +130,7 @@ fn action_forms(file_index: usize, letter: &DeadEvent, payload_bytes: usize) -> 
             @if headers.len() <= SHOWN_BYTES_MAX {
                 label class="wide" { "Headers, a JSON object " textarea name="headers" rows="3" spellcheck="false" { "\n" (headers) } }
             }
-            label { input type="checkbox" name="in_order" value="true"; " Replay in order, before the held events of its " (group_kind) }
+            label { input type="checkbox" name="in_order" value="true"; " Replay it with the other dead letters of its " (group_kind) }
         }, "Show the difference…"))
     }
 }

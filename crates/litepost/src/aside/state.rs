@@ -3,7 +3,7 @@
 use std::borrow::{Borrow, Cow};
 use std::ops::{Deref, DerefMut};
 
-use litepost_core::pipeline::{BlockedGroup, LaneState};
+use litepost_core::pipeline::{BlockedGroup, LaneState, StoredDeadKeys};
 use litepost_core::{Event, Millis, OrderingGroup, Seq, SeqRanges};
 use litepost_store::StoredState;
 use litepost_store::health::ReachedLimit;
@@ -234,6 +234,19 @@ impl<C: Borrow<Connection>> StoredState for SqliteState<C> {
             ON d.destination = c.destination AND d.seq > ?1 AND d.seq <= ?2 WHERE c.lane = 0 \
             AND c.destination = coalesce(?3, c.destination) AND d.replayed_as IS NOT d.seq";
         self.rows(sql, params![after.0, last.0, destination], |row| row.get(0).map(Seq))
+    }
+
+    fn dead_keys(&self, destination: &str, replays_after: Seq) -> Result<StoredDeadKeys, StoreError> {
+        let sql = "SELECT key, seq, replayed_as FROM main.litepost_dead \
+            WHERE destination = ?1 AND key IS NOT NULL AND discarded_at IS NULL AND (replayed_at IS NULL OR replayed_as > ?2)";
+        let mut dead_keys = StoredDeadKeys::default();
+        self.rows(sql, params![destination, replays_after.0], |row| {
+            // A malformed event's key may not be UTF-8.
+            let key = String::from_utf8_lossy(row.get_ref(0)?.as_bytes()?);
+            dead_keys.add(&key, Seq(row.get(1)?), row.get::<_, Option<i64>>(2)?.map(Seq));
+            Ok(())
+        })?;
+        Ok(dead_keys)
     }
 
     fn dead_reader(&self) -> Option<Box<dyn DeadRead + '_>> {

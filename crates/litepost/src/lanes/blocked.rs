@@ -98,7 +98,7 @@ pub(crate) fn load_scheduled(
     Ok(groups.into_values().collect())
 }
 
-/// Counts a lane's blocked groups, without scheduled events that are due after `due_by`; see
+/// Counts a lane's blocked groups, without empty holds and scheduled events that are due after `due_by`; see
 /// [`litepost_store::LogRead::count_blocked`].
 pub(crate) fn count_groups(
     connection: &Connection,
@@ -107,7 +107,7 @@ pub(crate) fn count_groups(
     due_by: Millis,
 ) -> Result<usize, StoreError> {
     let sql = "SELECT count(*) FROM main.litepost_blocked WHERE destination = ?1 AND lane = ?2 \
-        AND (state <> 'scheduled' OR next_attempt <= ?3)";
+        AND (state <> 'scheduled' OR next_attempt <= ?3) AND (state <> 'held' OR waiting > 0)";
     let count: i64 = connection.value(DOING, sql, params![destination, lane, due_by.0])?;
     Ok(usize::try_from(count).unwrap_or(usize::MAX))
 }

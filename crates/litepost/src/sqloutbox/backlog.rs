@@ -4,7 +4,7 @@
 
 use std::path::Path;
 
-use litepost_core::{Millis, Seq};
+use litepost_core::{Millis, OrderingGroup, OrderingGroupKind, Rejection, Seq};
 use litepost_store::snapshot::{Cursor, CursorRead as _, EventRead as _};
 use rusqlite::Connection;
 
@@ -17,14 +17,20 @@ use crate::snapshot::SqliteSnapshot;
 
 const DOING: &str = "reading an earlier table's backlog";
 
-/// A table's pending statements for one destination. Those that are blocked, held or scheduled do not count.
+/// A table's pending statements for one destination. Those that are held or scheduled do not count.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct TableBacklog {
-    /// When the first pending statement of the log was created.
+    /// When the first pending statement of the log was created, without rejected ones.
     pub first_in_log: Option<Millis>,
     /// When the first row was created that is still in sqloutbox's queue.
     pub first_unimported: Option<Millis>,
+    /// When the next statement after the cursor was created.
+    pub first_unread: Option<Millis>,
+    /// The group that was released and is furthest behind, and when its next statement was created.
+    pub first_released: Option<(OrderingGroup, Millis)>,
+    /// When the statement without a key that blocks the table was created, unless it has violated a foreign key.
+    pub first_rejected: Option<Millis>,
     /// The destination's lanes.
     pub cursors: Vec<Cursor>,
     /// Whether the destination is paused in this file.
@@ -36,6 +42,14 @@ impl TableBacklog {
     #[must_use]
     pub fn first_created_at(&self) -> Option<Millis> {
         self.first_in_log.or(self.first_unimported)
+    }
+
+    /// When the oldest of the statements that are next was created, including a rejected one.
+    #[must_use]
+    pub fn oldest_created_at(&self) -> Option<Millis> {
+        let first_released = self.first_released.as_ref().map(|(_, created_at)| *created_at);
+        let first_new = self.first_unread.or(self.first_unimported);
+        [first_new, first_released, self.first_rejected].into_iter().flatten().min()
     }
 }
 
@@ -54,7 +68,7 @@ impl TableBacklogReader {
     }
 
     /// Finds when `table`'s first unsent statement was created, both in the log and among the rows that are not yet
-    /// imported from sqloutbox's queue. Blocked statements do not count.
+    /// imported from sqloutbox's queue.
     ///
     /// `unsaved_cursor` returns a lane's position in memory, which may be ahead of the saved one.
     pub fn read(
@@ -85,11 +99,17 @@ impl TableBacklogReader {
             Some(position) => Some(position.next()),
             None => snapshot.bounds()?.map(|(oldest, _)| oldest),
         };
+        let created_at = |seq: Option<Seq>| match seq {
+            Some(seq) => snapshot.envelope(seq).map(|event| event.map(|event| event.created_at)),
+            None => Ok(None),
+        };
+        let (released_group, released_seq) = first_released_group(connection, destination)?.unzip();
+        backlog.first_unread = created_at(next_unsent)?;
+        backlog.first_released = released_group.zip(created_at(released_seq)?);
+        backlog.first_rejected = created_at(first_rejected_seq(connection, table, destination)?)?;
+
         // An event that was blocked and is released lies before the cursor, so it comes first.
-        let first_released = first_released_seq(connection, destination)?;
-        for seq in [first_released, next_unsent].into_iter().flatten() {
-            backlog.first_in_log = backlog.first_in_log.or(snapshot.envelope(seq)?.map(|event| event.created_at));
-        }
+        backlog.first_in_log = backlog.first_released.as_ref().map(|(_, time)| *time).or(backlog.first_unread);
 
         // `max_pending` can keep a blocked table's rows from being imported. They count as blocked too.
         if backlog.first_unimported.is_some() && is_table_blocked(connection, table, destination)? {
@@ -99,12 +119,27 @@ impl TableBacklogReader {
     }
 }
 
-/// The first event that is no longer blocked, and is still to be sent. The cursor has passed it.
-fn first_released_seq(connection: &Connection, destination: &str) -> Result<Option<Seq>, StoreError> {
-    let sql = "SELECT min(first_seq) FROM main.litepost_cursor CROSS JOIN main.litepost_blocked AS blocked \
-               USING (destination, lane) WHERE destination = ?1 AND blocked.state = 'releasing' AND waiting > 0";
-    let seq: Option<i64> = connection.value(DOING, sql, [destination])?;
-    Ok(seq.map(Seq))
+/// The first event that is no longer blocked, and is still to be sent, with its group. The cursor has passed it.
+fn first_released_group(
+    connection: &Connection,
+    destination: &str,
+) -> Result<Option<(OrderingGroup, Seq)>, StoreError> {
+    let sql = "SELECT line_kind, line, first_seq FROM main.litepost_cursor CROSS JOIN main.litepost_blocked AS blocked \
+               USING (destination, lane) WHERE destination = ?1 AND blocked.state = 'releasing' AND waiting > 0 \
+               ORDER BY +first_seq LIMIT 1";
+    let row: Option<(String, String, i64)> = connection.row(DOING, sql, [destination], |row| row.try_into())?;
+
+    let to_group =
+        |kind: &str, name: String| Some(OrderingGroup { kind: OrderingGroupKind::parse(kind)?, name: name.into() });
+    Ok(row.and_then(|(kind, name, seq)| Some((to_group(&kind, name)?, Seq(seq)))))
+}
+
+/// The statement without a key that waits for a retry, unless it has violated a foreign key.
+fn first_rejected_seq(connection: &Connection, table: &str, destination: &str) -> Result<Option<Seq>, StoreError> {
+    let sql = "SELECT first_seq, coalesce(error_code, ''), coalesce(error, '') FROM main.litepost_blocked \
+               WHERE line_kind = 'topic' AND line = ?1 AND +destination = ?2 AND +state = 'backoff'";
+    let row: Option<(i64, String, String)> = connection.row(DOING, sql, [table, destination], |row| row.try_into())?;
+    Ok(row.filter(|(_, code, message)| !Rejection::violates_foreign_key(code, message)).map(|(seq, ..)| Seq(seq)))
 }
 
 fn is_table_blocked(connection: &Connection, table: &str, destination: &str) -> Result<bool, StoreError> {

@@ -11,8 +11,9 @@ use litepost_store::StoredValue;
 use litepost_store::dead::DeadFilter;
 use litepost_store::operations::{EditReport, NewBody, Operation, OperationOutcome};
 
-use super::act::print_left_open;
 use super::find;
+use super::refusals::Refusals;
+use super::replay::print_left_open;
 use crate::args::OutboxArgs;
 use crate::failure::CommandError;
 use crate::operation_args::{AuditArgs, HandoverArgs};
@@ -34,9 +35,12 @@ pub(super) struct EditCommand {
     /// The new headers, a JSON object; "none" removes them
     #[arg(long, value_name = "JSON")]
     headers: Option<String>,
-    /// Replay it with the other dead letters of its key, before the key's held events
+    /// Replay it with the other dead letters of its key
     #[arg(long)]
     in_order: bool,
+    /// Replay it even after later events of its key, which it may overwrite
+    #[arg(long)]
+    out_of_order: bool,
     #[command(flatten)]
     taking: HandoverArgs,
     #[command(flatten)]
@@ -54,14 +58,21 @@ pub(super) fn edit(command: &EditCommand) -> Result<(), CommandError> {
     };
 
     let mut report = None;
-    let operation = Operation::Edit { dead_id: letter.summary.dead_id, body, in_order: command.in_order };
+    let mut refusals = Refusals::default();
+    let EditCommand { in_order, out_of_order, .. } = *command;
+    let operation = Operation::Edit { dead_id: letter.summary.dead_id, body, in_order, out_of_order };
     let left_open =
         command.hands.run_selected(&location, command.taking, &operation, &DeadFilter::default(), |outcome| {
-            if let OperationOutcome::Edited(edited) = outcome {
-                report = Some(*edited);
+            match outcome {
+                OperationOutcome::Edited(edited) => report = Some(*edited),
+                OperationOutcome::Refused(refused) => refusals.add(&location, refused),
+                _ => {}
             }
         })?;
-    report.map_or(Ok(()), |report| print(command, report, left_open))
+
+    let Some(report) = report else { return refusals.into_edit_result() };
+    print(command, report, left_open)?;
+    refusals.into_result(/* selection */ "")
 }
 
 fn new_payload(command: &EditCommand, old: &StoredValue) -> Result<Option<StoredValue>, CommandError> {
@@ -129,7 +140,10 @@ fn print(
         ))?;
     }
     if in_order.is_some_and(|all| all.put_back) {
-        out.line(format_args!("the held events {}", command.hands.would("are released and follow", "would follow")))?;
+        out.line(format_args!(
+            "the waiting events {}",
+            command.hands.would("are released and follow", "would follow")
+        ))?;
     } else if replayed.waits {
         out.line("its key is held: it follows the held events once you resume the key")?;
     }

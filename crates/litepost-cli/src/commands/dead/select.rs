@@ -11,7 +11,7 @@ use litepost_store::operations::{CommandSelector, DeadLetters};
 use crate::failure::CommandError;
 use crate::output::harmless;
 use crate::places::{self, OutboxSelection, SelectedOutbox};
-use crate::{flags, store};
+use crate::{flags, hints, store};
 
 /// Dead letters, by number or by what they have in common.
 #[derive(Clone, Debug, Args)]
@@ -84,6 +84,27 @@ impl DeadFilterArgs {
 }
 
 impl DeadSelectionArgs {
+    /// The selection as command-line arguments; empty if it is by IDs.
+    pub(super) fn filter_arguments(&self) -> String {
+        let DeadFilterArgs { destination, topic, key, kind, why, error_code, since, until } = self.by.clone();
+        let time = |time: Option<Millis>| Some(jiff::Timestamp::from_millisecond(time?.0).ok()?.to_string());
+        let values = [
+            ("destination", destination),
+            ("topic", topic),
+            ("key", key),
+            ("type", kind),
+            ("why", why),
+            ("error-code", error_code),
+            ("since", time(since)),
+            ("until", time(until)),
+            ("same-error-as", self.same_error_as.map(|dead_id| dead_id.to_string())),
+        ];
+
+        let flags = values.into_iter().filter_map(|(name, value)| Some(format!("--{name}={}", hints::quoted(&value?))));
+        let flags = flags.chain(self.all.then(|| "--all".to_owned()));
+        if self.ids.is_empty() { flags.collect::<Vec<_>>().join(" ") } else { String::new() }
+    }
+
     /// The selected dead letters, and those of `outboxes` to look in.
     pub(super) fn resolve<'a>(
         &self,

@@ -85,9 +85,9 @@ keys! {
 keys! {
     /// The keys of `[app.NAME.db.D]` for the order of its tables.
     pub #[non_exhaustive] struct TableOrderKeys / TableOrderOptions {
-        /// In a `db_dir`, makes a built-in type send a statement only after the older statements of the tables before it in `tables`. See
-        /// [Related tables](../deliver-events/sql-databases.md#related-tables).
-        #[default = "false"]
+        /// In a `db_dir` with a built-in type, `true` sends a statement only after the older statements of the tables before it in
+        /// `tables`, and `false` sends each table on its own. See [Related tables](../deliver-events/sql-databases.md#related-tables).
+        #[default = "a statement waits for the tables that it names"]
         ordered_tables: bool,
     }
 }

@@ -1,12 +1,13 @@
-//! Decides how many of a lane's statements the earlier tables admit.
+//! Decides how many of a lane's statements the other tables admit.
 //!
-//! Invariant: only a table that is delivering, is unavailable or has lost data is awaited without a time limit.
+//! Invariant: only a table that is delivering, is unavailable, has lost data or retries a statement is awaited without a time limit.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Instant;
 
-use litepost_core::{Millis, UnavailableKind};
+use litepost_core::pipeline::NamedTables;
+use litepost_core::{EventRef, Millis, Ordering, OrderingGroup, OrderingGroupKind, UnavailableKind};
 use litepost_engine::DrainOutcome;
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -20,9 +21,13 @@ const STOPPED_WAIT_MS: i64 = 5_000;
 /// Well above the time that it takes to open a file, or to hand a lane over.
 const UNSERVED_WAIT_MS: i64 = 60_000;
 
-/// The earlier tables that a gate considers.
-#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) type TableNames = Arc<[Arc<str>]>;
+
+/// The tables that a gate considers.
 pub(super) enum WaitScope {
+    /// Those that a statement names, earlier or later. A rejected statement of theirs is awaited too.
+    NamedTables(Arc<dyn NamedTables>),
+    /// All earlier ones.
     AllTables,
     /// A writer's host waits for the others itself, because they can share a call.
     FinishedTables,
@@ -33,7 +38,11 @@ pub(super) enum WaitScope {
 #[derive(Clone)]
 pub(super) struct OfferedStatements {
     pub(super) creation_times: Vec<Millis>,
-    /// Any read of an earlier table that begins later sees all that was pushed before these statements.
+    /// The tables that each names, under [`WaitScope::NamedTables`].
+    pub(super) named_tables: Vec<TableNames>,
+    /// The first, if they come from blocked groups.
+    pub(super) first_retry: Option<EventRef>,
+    /// Any read of another table that begins later sees all that was pushed before these statements.
     pub(super) committed_by: Instant,
 }
 
@@ -46,7 +55,7 @@ pub(super) enum Admission {
     Blocked(Blocker),
 }
 
-/// An earlier table that the first statement waits for.
+/// A table that the first statement waits for.
 pub(super) struct Blocker {
     pub(super) table: String,
     pub(super) state: TableState,
@@ -63,45 +72,70 @@ struct Stall {
     is_logged: bool,
 }
 
-/// The earlier tables of one lane.
-pub(super) struct EarlierTables {
+/// The tables that one lane may wait for.
+pub(super) struct OtherTables {
     destination: Arc<str>,
-    later_table: String,
+    ordering: Ordering,
+    /// All tables of the destination, in their configured order.
     files: Vec<Arc<TableFile>>,
+    own_index: usize,
     scope: WaitScope,
     stalls: Mutex<HashMap<String, Stall>>,
 }
 
-impl EarlierTables {
+impl OtherTables {
     pub(super) fn new(
-        destination: Arc<str>,
-        later_table: String,
+        (destination, ordering): (Arc<str>, Ordering),
         files: Vec<Arc<TableFile>>,
+        own_index: usize,
         scope: WaitScope,
     ) -> Self {
-        Self { destination, later_table, files, scope, stalls: Mutex::default() }
+        Self { destination, ordering, files, own_index, scope, stalls: Mutex::default() }
     }
 
-    pub(super) fn admits_everything(&self) -> bool {
-        self.scope == WaitScope::Nothing
+    fn follows_names(&self) -> bool {
+        matches!(self.scope, WaitScope::NamedTables(_))
     }
 
-    pub(super) fn request_flush(&self) {
-        for file in &self.files {
-            file.flush_requests(&self.destination).notify_waiters();
+    /// `None` if all of `events` may be sent without a check. Otherwise [`OfferedStatements::named_tables`].
+    pub(super) fn prepare_check(&self, events: &[EventRef]) -> Option<Vec<TableNames>> {
+        match &self.scope {
+            WaitScope::Nothing => None,
+            WaitScope::AllTables | WaitScope::FinishedTables => Some(Vec::new()),
+            WaitScope::NamedTables(named_tables) => {
+                let names_any_table = events.iter().any(|event| !named_tables.of(event).is_empty());
+                names_any_table.then(|| events.iter().map(|event| named_tables.of(event)).collect())
+            }
         }
     }
 
-    /// Decides how many of `statements` may be sent: the leading ones that are older than every earlier table's first
-    /// pending statement. They have waited for `waited_ms` since the last check. Blocks.
+    /// Asks the earlier tables for a flush, or only `awaited_table` if the lane waits for the tables that it names.
+    pub(super) fn request_flush(&self, awaited_table: Option<&str>) {
+        for (index, file) in self.files.iter().enumerate() {
+            let is_awaited =
+                if self.follows_names() { awaited_table == Some(&file.table) } else { index < self.own_index };
+            if is_awaited {
+                file.flush_requests(&self.destination).notify_waiters();
+            }
+        }
+    }
+
+    /// Decides how many of `statements` may be sent: the leading ones that are older than the first pending statement of every
+    /// table that they wait for. They have waited for `waited_ms` since the last check. Blocks.
     pub(super) fn check(&self, statements: &OfferedStatements, waited_ms: i64) -> Admission {
-        let OfferedStatements { creation_times, committed_by } = statements;
-        let newest_created_at = creation_times.iter().copied().max().unwrap_or_default();
+        let OfferedStatements { creation_times, named_tables, committed_by, .. } = statements;
         let mut admitted_count = creation_times.len();
         let mut finished_tables = Vec::new();
         let mut stalled_blocker = None;
 
-        for file in &self.files {
+        for (table_index, file) in self.files.iter().enumerate() {
+            let waits_for_table = |index: &usize| match named_tables.get(*index) {
+                Some(tables) => tables.iter().any(|table| **table == *file.table),
+                None => table_index < self.own_index,
+            };
+            let waiting_indexes = || (0..creation_times.len()).filter(waits_for_table);
+            let Some(newest_created_at) = waiting_indexes().map(|index| creation_times[index]).max() else { continue };
+
             let mut changes = file.progress.subscribe();
             let progress = changes.borrow_and_update().clone();
             let drain_outcome = progress.drain_outcome(&self.destination);
@@ -113,7 +147,14 @@ impl EarlierTables {
             }
 
             let Some(pending) = self.read_pending(file, &progress, drain_outcome) else { continue };
-            let older_count = creation_times.iter().take_while(|time| **time < pending.first_created_at).count();
+            let follows_pending = |time: Millis| (time, self.own_index) > (pending.first_created_at, table_index);
+            let Some(mut older_count) = waiting_indexes().find(|index| follows_pending(creation_times[*index])) else {
+                continue;
+            };
+            // That table may be waiting for another statement of this one, which needs this connection.
+            if older_count == 0 && self.oldest_other_statement(statements).is_some_and(|time| !follows_pending(time)) {
+                older_count = 1;
+            }
             if older_count > 0 {
                 admitted_count = admitted_count.min(older_count);
                 continue;
@@ -137,14 +178,31 @@ impl EarlierTables {
         stalled_blocker.map_or(Admission::Granted { count: admitted_count, finished_tables }, Admission::Blocked)
     }
 
-    /// Reads the pending statements of an earlier table. `None` if this lane need not wait for that table. Blocks.
+    /// When the oldest statement of this table was created that other tables can wait for, and that does not share its queue
+    /// with the first of `statements`. Blocks.
+    fn oldest_other_statement(&self, statements: &OfferedStatements) -> Option<Millis> {
+        let own_file = self.files.get(self.own_index).filter(|_| self.follows_names())?;
+        let backlog = own_file.read_backlog(&self.destination).ok()?;
+        let retried_group = statements.first_retry.as_ref().map(|event| OrderingGroup::of(event, self.ordering));
+
+        let is_table_retried = retried_group.as_ref().is_some_and(|group| group.kind == OrderingGroupKind::Topic);
+        let first_released = backlog.first_released.as_ref().filter(|(group, _)| Some(group) != retried_group.as_ref());
+        let other_times = [
+            backlog.first_unread.filter(|_| retried_group.is_some()),
+            backlog.first_rejected.filter(|_| !is_table_retried),
+            first_released.map(|(_, created_at)| *created_at),
+        ];
+        other_times.into_iter().flatten().min()
+    }
+
+    /// Reads the pending statements of another table. `None` if this lane need not wait for that table. Blocks.
     fn read_pending(
         &self,
         file: &TableFile,
         progress: &FileProgress,
         drain_outcome: Option<DrainOutcome>,
     ) -> Option<PendingTable> {
-        if self.scope == WaitScope::FinishedTables {
+        if matches!(self.scope, WaitScope::FinishedTables) {
             // The host of a `writer_class` orders the running tables itself, so only those whose drain has ended count.
             // `Denied` from it means that only the earlier table refuses writes, which must not stop this one.
             let mut outages = progress.lanes_of(&self.destination).filter_map(|lane| lane.outage.as_ref());
@@ -152,7 +210,7 @@ impl EarlierTables {
                 return None;
             }
         }
-        PendingTable::read(file, &self.destination, progress, drain_outcome)
+        PendingTable::read(file, &self.destination, progress, drain_outcome, self.follows_names())
     }
 
     /// Adds `waited_ms` to the wait for a stalled table's first pending statement. Returns whether to keep waiting.
@@ -170,7 +228,7 @@ impl EarlierTables {
 
         if !stall.is_logged {
             stall.is_logged = true;
-            tracing::warn!(destination = %self.destination, table = self.later_table, earlier_table, "continuing without an earlier table that is paused or stopped");
+            tracing::warn!(destination = %self.destination, table = self.files[self.own_index].table, earlier_table, "continuing without an earlier table that is paused or stopped");
         }
         false
     }

@@ -28,6 +28,12 @@ pub(super) enum TableState {
     GaveUp(String),
 }
 
+impl TableState {
+    fn failing(error: String, has_finished: bool) -> Self {
+        if has_finished { Self::GaveUp(error) } else { Self::Unavailable(error) }
+    }
+}
+
 /// An earlier table that has pending statements.
 pub(super) struct PendingTable {
     /// When the first of them was created.
@@ -42,6 +48,7 @@ impl PendingTable {
         destination: &Arc<str>,
         progress: &FileProgress,
         drain_outcome: Option<DrainOutcome>,
+        awaits_rejected: bool,
     ) -> Option<Self> {
         let backlog = match file.read_backlog(destination) {
             Ok(backlog) => backlog,
@@ -52,7 +59,13 @@ impl PendingTable {
             return Some(Self::awaiting_recovery(&file.table, destination, drain_outcome.is_some()));
         }
 
-        let first_created_at = backlog.first_created_at()?;
+        let first_created_at =
+            if awaits_rejected { backlog.oldest_created_at()? } else { backlog.first_created_at()? };
+        if awaits_rejected && backlog.first_rejected == Some(first_created_at) {
+            let error = format!("waiting for an earlier statement of the table {}, which is rejected", file.table);
+            return Some(Self { first_created_at, state: TableState::failing(error, drain_outcome.is_some()) });
+        }
+
         let state = match drain_outcome {
             Some(outcome) => finished_state(outcome, &backlog)?,
             None => running_state(&file.table, destination, &backlog, progress),
@@ -65,8 +78,7 @@ impl PendingTable {
         let error = format!(
             "waiting for the earlier table {table}, which has lost data; run `litepost rewind {destination} --lost`"
         );
-        let state = if has_finished { TableState::GaveUp(error) } else { TableState::Unavailable(error) };
-        Self { first_created_at: Millis(i64::MIN), state }
+        Self { first_created_at: Millis(i64::MIN), state: TableState::failing(error, has_finished) }
     }
 
     /// Describes a file that cannot be read, and so may hold statements of any age. A lock is temporary, but other

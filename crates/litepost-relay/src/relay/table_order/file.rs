@@ -163,7 +163,7 @@ impl TableFile {
     pub(super) fn is_known_clear_through(&self, destination: &str, instant: Instant, created_at: Millis) -> bool {
         let backlog = self.reads.lock().cached_since(destination, instant).filter(|backlog| !has_lost_data(backlog));
         backlog
-            .is_some_and(|backlog| backlog.first_created_at().is_none_or(|oldest_pending| created_at < oldest_pending))
+            .is_some_and(|backlog| backlog.oldest_created_at().is_none_or(|oldest_pending| created_at < oldest_pending))
     }
 
     /// Reads the destination's current backlog. Blocks.

@@ -1,16 +1,17 @@
-//! Makes one lane wait for the earlier tables.
+//! Makes one lane wait for other tables.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
-use litepost_core::{EventRef, Seq, Unavailable, UnavailableKind};
+use litepost_core::pipeline::{Delivery, DeliveryOrder};
+use litepost_core::{Seq, Unavailable, UnavailableKind};
 use litepost_engine::table_gate::TableGate;
 use litepost_engine::{DrainOutcome, LaneId};
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
-use super::admission::{Admission, Blocker, EarlierTables, OfferedStatements, WaitScope};
+use super::admission::{Admission, Blocker, OfferedStatements, OtherTables, TableNames};
 use super::earlier_table::TableState;
 use super::file::{LaneProgress, TableFile};
 use crate::clock;
@@ -24,7 +25,7 @@ pub(super) struct LaneGate {
     file: Arc<TableFile>,
     lane: LaneId,
     is_drain: bool,
-    earlier_tables: Arc<EarlierTables>,
+    other_tables: Arc<OtherTables>,
     /// The newest event that was offered, and when it first was.
     newest_offered: Mutex<Option<(Seq, Instant)>>,
     /// The earlier table's error during the last wait.
@@ -34,22 +35,14 @@ pub(super) struct LaneGate {
 
 impl LaneGate {
     /// Creates the gate of `lane`, and resets the progress that `file` reports for that lane to later tables.
-    pub(super) fn new(
-        file: Arc<TableFile>,
-        lane: LaneId,
-        earlier_files: Vec<Arc<TableFile>>,
-        scope: WaitScope,
-        is_drain: bool,
-    ) -> Self {
+    pub(super) fn new(file: Arc<TableFile>, lane: LaneId, other_tables: OtherTables, is_drain: bool) -> Self {
         file.update_lane(&lane, |progress| *progress = LaneProgress::default());
 
-        let (destination, _) = &lane;
-        let earlier_tables = EarlierTables::new(Arc::clone(destination), file.table.clone(), earlier_files, scope);
         Self {
             file,
             lane,
             is_drain,
-            earlier_tables: Arc::new(earlier_tables),
+            other_tables: Arc::new(other_tables),
             newest_offered: Mutex::default(),
             awaited_error: Mutex::default(),
             finished_tables: Mutex::default(),
@@ -60,21 +53,27 @@ impl LaneGate {
         self.file.progress.borrow().lanes.get(&self.lane).cloned().unwrap_or_default()
     }
 
-    /// Describes `events` for the admission check. They were all committed by the time that the newest event so far
+    /// Describes the events of `delivery` for the admission check. They were all committed by the time that the newest event so far
     /// was first offered, so that time is remembered.
-    fn record_offer(&self, events: &[EventRef]) -> OfferedStatements {
+    fn record_offer(&self, delivery: &Delivery, named_tables: Vec<TableNames>) -> OfferedStatements {
+        let events = &delivery.events;
         let newest_seq = events.iter().map(|event| event.seq).max().unwrap_or_default();
         let mut newest_offered = self.newest_offered.lock();
         newest_offered.take_if(|(seq, _)| *seq < newest_seq);
         let (_, committed_by) = *newest_offered.get_or_insert_with(|| (newest_seq, clock::instant()));
 
-        OfferedStatements { creation_times: events.iter().map(|event| event.created_at).collect(), committed_by }
+        OfferedStatements {
+            creation_times: events.iter().map(|event| event.created_at).collect(),
+            named_tables,
+            first_retry: events.first().filter(|_| delivery.order == DeliveryOrder::OutOfOrder).cloned(),
+            committed_by,
+        }
     }
 
     async fn check_admission(&self, statements: &OfferedStatements, waited_ms: i64) -> Result<Admission, Unavailable> {
-        let earlier_tables = Arc::clone(&self.earlier_tables);
+        let other_tables = Arc::clone(&self.other_tables);
         let statements = statements.clone();
-        let admission = tokio::task::spawn_blocking(move || earlier_tables.check(&statements, waited_ms)).await;
+        let admission = tokio::task::spawn_blocking(move || other_tables.check(&statements, waited_ms)).await;
         admission.map_err(|_| unsent_outage("cannot read the earlier tables".to_owned()))
     }
 
@@ -109,7 +108,7 @@ impl LaneGate {
                 return error.map(unsent_outage).map_or(Ok(()), Err);
             }
 
-            self.request_flush();
+            self.other_tables.request_flush(Some(&blocker.table));
             let paused_at = clock::mono();
             let total_waited_ms = paused_at.since(began_at);
             // If another relay delivers the earlier table, `changes` shows no progress, so it has to be polled.
@@ -154,19 +153,19 @@ impl TableGate for LaneGate {
         }
     }
 
-    /// Returns how many of `events` may be sent now. If none may, it waits for the earlier tables and then returns 0:
+    /// Returns how many events may be sent now. If none may, it waits for the earlier tables and then returns 0:
     /// the events may have expired meanwhile, so the pipeline must offer them again.
     fn admit<'a>(
         &'a self,
-        events: &'a [EventRef],
+        delivery: &'a Delivery,
         stop: &'a CancellationToken,
     ) -> BoxFuture<'a, Result<usize, Unavailable>> {
         Box::pin(async move {
-            if self.earlier_tables.admits_everything() {
-                return Ok(events.len());
-            }
+            let Some(named_tables) = self.other_tables.prepare_check(&delivery.events) else {
+                return Ok(delivery.events.len());
+            };
 
-            let statements = self.record_offer(events);
+            let statements = self.record_offer(delivery, named_tables);
             match self.check_admission(&statements, /* waited_ms */ 0).await? {
                 Admission::Granted { count, finished_tables } => {
                     *self.finished_tables.lock() = finished_tables;
@@ -178,7 +177,7 @@ impl TableGate for LaneGate {
     }
 
     fn request_flush(&self) {
-        self.earlier_tables.request_flush();
+        self.other_tables.request_flush(None);
     }
 
     fn flush_requested(&self) -> BoxFuture<'_, ()> {

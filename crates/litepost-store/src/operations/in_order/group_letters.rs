@@ -11,7 +11,7 @@ use super::groups::{lane_and_group_of_letter, sort_by_original_position};
 use super::holds::find_holding_letter;
 use crate::StoreError;
 use crate::dead::DeadSummary;
-use crate::snapshot::Snapshot;
+use crate::snapshot::{DeadRead, Snapshot};
 
 /// A lane, and one of its ordering groups.
 pub(crate) type LaneAndGroup = (u32, OrderingGroup);
@@ -28,7 +28,16 @@ impl LettersByGroup {
         destination: &str,
         groups: impl IntoIterator<Item = LaneAndGroup>,
     ) -> Result<Self, StoreError> {
-        let assignment = snapshot.split(destination)?;
+        Self::read_with(snapshot, destination, snapshot.split(destination)?, groups)
+    }
+
+    /// As [`LettersByGroup::read`], for a destination whose lane assignment is known.
+    pub(crate) fn read_with(
+        snapshot: &dyn DeadRead,
+        destination: &str,
+        assignment: LaneAssignment,
+        groups: impl IntoIterator<Item = LaneAndGroup>,
+    ) -> Result<Self, StoreError> {
         let mut letters: BTreeMap<_, Vec<_>> = groups.into_iter().map(|group| (group, Vec::new())).collect();
 
         if !letters.is_empty() {
@@ -56,7 +65,7 @@ impl LettersByGroup {
     /// The dead letter that holds the group; `None` if it was purged.
     pub(crate) fn holding_letter(
         &self,
-        snapshot: &dyn Snapshot,
+        snapshot: &dyn DeadRead,
         group: &LaneAndGroup,
     ) -> Result<Option<&DeadSummary>, StoreError> {
         let (lane, _) = *group;

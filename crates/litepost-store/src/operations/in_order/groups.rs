@@ -282,13 +282,21 @@ pub(super) fn find_held_group(
     lane: u32,
     group: &OrderingGroup,
 ) -> Result<Option<BlockedGroupInLane>, StoreError> {
+    let blocked_group = find_blocked_group(snapshot, destination, lane, group)?;
+    Ok(blocked_group.filter(|group| group.row.state == BlockedState::Held))
+}
+
+/// As [`find_held_group`], in any state.
+pub(super) fn find_blocked_group(
+    snapshot: &dyn Snapshot,
+    destination: &str,
+    lane: u32,
+    group: &OrderingGroup,
+) -> Result<Option<BlockedGroupInLane>, StoreError> {
     if group.kind == OrderingGroupKind::Event {
         return Ok(None);
     }
-
-    let group_filter = KeyFilter::of(destination).in_lane(lane).in_line(group).in_state(BlockedState::Held);
-    let limit = 1;
-    Ok(snapshot.keys(&group_filter, limit)?.pop())
+    Ok(snapshot.keys(&KeyFilter::of(destination).in_lane(lane).in_line(group), /* limit */ 1)?.pop())
 }
 
 /// The dead letters of a key or topic in the order of their events, resolved or not.
@@ -334,7 +342,7 @@ pub(super) fn require_replayable_in_order(
 
     let follows_held_event = letter.seq > held_group.row.first && held_group.row.waiting > 0;
     // A scheduled event has no place in the order of its key, so it may overtake the held events.
-    if follows_held_event && holds::is_unscheduled(snapshot, letter)? {
+    if follows_held_event && holds::is_unscheduled(snapshot, letter.dead_id)? {
         let message = format!("dead letter {dead_id} is newer than the held event {}", held_group.row.first);
         return Err(refused(message, Remedy::ReplayOutOfOrder.hint()));
     }

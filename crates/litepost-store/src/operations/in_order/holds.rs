@@ -145,7 +145,10 @@ pub fn oldest_hold(snapshot: &dyn Snapshot, destination: &str) -> Result<Option<
     } else {
         let ids = letter_to_name.iter().map(|letter| letter.dead_id).collect();
         let selection = &DeadFilter { ids, ..DeadFilter::default() };
-        predict_refusal(snapshot, InOrderReplayRequest { destination, scope: &scope, selection, edit: None })
+        predict_refusal(
+            snapshot,
+            InOrderReplayRequest { destination, scope: &scope, selection, edit: None, out_of_order: false },
+        )
     };
 
     // An operator who has resolved every doubt, and replayed an event, has only its order left to correct.
@@ -159,7 +162,8 @@ pub fn oldest_hold(snapshot: &dyn Snapshot, destination: &str) -> Result<Option<
 fn can_release_several_groups(snapshot: &dyn Snapshot, destination: &str) -> bool {
     const GROUPS_TRIED: usize = 2;
     let scope = &OperationScope::Destination;
-    let request = InOrderReplayRequest { destination, scope, selection: &DeadFilter::default(), edit: None };
+    let request =
+        InOrderReplayRequest { destination, scope, selection: &DeadFilter::default(), edit: None, out_of_order: false };
 
     select_held_groups(snapshot, request, GROUPS_TRIED).is_ok_and(|mut groups| {
         groups.len() == GROUPS_TRIED && replay_chunk(OperationTx::DryRun(snapshot), request, &mut groups).is_ok()
@@ -188,17 +192,27 @@ pub(super) fn find_holding_letter<'a>(
     assignment: &LaneAssignment,
     lane: u32,
 ) -> Result<Option<&'a DeadSummary>, StoreError> {
-    let mut rejected_letters: Vec<_> = letters.iter().filter(|letter| was_rejected(letter)).collect();
+    let mut rejected_letters: Vec<_> = letters.iter().filter(|letter| letter.was_rejected()).collect();
     rejected_letters.sort_by_key(|letter| Reverse(letter.dead_id));
 
     for letter in rejected_letters {
         let (letter_lane, _) = lane_and_group_of_letter(letter, assignment);
         // A scheduled event has no place in its key's order, so it holds nothing.
-        if letter_lane == lane && is_unscheduled(snapshot, letter)? {
+        if letter_lane == lane && is_unscheduled(snapshot, letter.dead_id)? {
             return Ok(Some(letter));
         }
     }
     Ok(None)
+}
+
+/// The ids of the open dead letters that hold a group: its `holding_letter`, and the others of its `letters` if the destination may
+/// have applied them.
+pub(super) fn find_open_holders(holding_letter: Option<&DeadSummary>, letters: &[DeadSummary]) -> Vec<i64> {
+    let Some(holding_letter) = holding_letter else { return Vec::new() };
+    let holds_group = |letter: &&DeadSummary| {
+        letter.dead_id == holding_letter.dead_id || (is_in_doubt(holding_letter) && is_in_doubt(letter))
+    };
+    letters.iter().filter(|letter| is_unresolved(letter)).filter(holds_group).map(|letter| letter.dead_id).collect()
 }
 
 /// Returns the ids of the group's `letters` that were replayed during its hold, so that their replays wait behind the
@@ -231,9 +245,9 @@ pub(super) fn find_waiting_replays(
 }
 
 /// Whether the dead letter's event has no `deliver_after`. A scheduled event has no place in the order of its key.
-pub(super) fn is_unscheduled(snapshot: &dyn DeadRead, letter: &DeadSummary) -> Result<bool, StoreError> {
+pub(super) fn is_unscheduled(snapshot: &dyn DeadRead, dead_id: i64) -> Result<bool, StoreError> {
     let max_payload_bytes = 0;
-    Ok(snapshot.dead_letter(letter.dead_id, max_payload_bytes)?.is_some_and(|(event, _)| event.deliver_after.is_none()))
+    Ok(snapshot.dead_letter(dead_id, max_payload_bytes)?.is_some_and(|(event, _)| event.deliver_after.is_none()))
 }
 
 /// Whether the group is held by an operator's pause, and not by a dead letter.
@@ -243,10 +257,5 @@ pub(super) fn is_paused(held_group: &BlockedGroupInLane) -> bool {
 
 /// Whether the destination may have applied the dead letter's event.
 pub(super) fn is_in_doubt(letter: &DeadSummary) -> bool {
-    was_rejected(letter) && letter.error_code.as_deref() == Some(OperatorDecisions::MAY_BE_APPLIED)
-}
-
-fn was_rejected(letter: &DeadSummary) -> bool {
-    !matches!(&*letter.reason, "skipped" | "expired" | "malformed")
-        && letter.error_code.as_deref() != Some(OperatorDecisions::SUPERSEDED)
+    letter.was_rejected() && letter.error_code.as_deref() == Some(OperatorDecisions::MAY_BE_APPLIED)
 }

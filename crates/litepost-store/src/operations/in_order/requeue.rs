@@ -1,4 +1,4 @@
-//! Appends the replays of a held group to the log, and then its held events again.
+//! Appends the replays of an ordering group to the log, and then its pending events again.
 //!
 //! The copies are addressed to the one destination, which passes over their originals. Invariant: the whole group moves in one
 //! transaction that has locked the log, so no new event can come between.
@@ -33,25 +33,38 @@ struct HeldEvent {
     bytes: i64,
 }
 
-/// Appends the replays of `letters` to the log, then copies of the group's held events, and ends the hold. The replay
-/// of a resolved dead letter is one of the held events, and its copy takes the place of that dead letter.
+/// An ordering group whose pending events are to follow its replays.
+pub(super) struct PendingGroup<'a> {
+    pub(super) blocked_group: &'a BlockedGroupInLane,
+    /// Its pending positions, if the caller has searched the log already.
+    pub(super) known_seqs: Option<Vec<Seq>>,
+    pub(super) decisions: &'a OperatorDecisions,
+}
+
+/// Appends the replays of `letters` to the log, then copies of the group's pending events, and ends any hold. The replay
+/// of a resolved dead letter is one of the pending events, and its copy takes the place of that dead letter.
+///
+/// Returns `None`, and changes nothing, if that is too much for one transaction.
 pub(super) fn requeue_group(
     tx: OperationTx<'_>,
     request: InOrderReplayRequest<'_>,
-    held_group: &BlockedGroupInLane,
+    pending_group: PendingGroup<'_>,
     letters: &[DeadSummary],
-    decisions: &OperatorDecisions,
     appender: &mut ReplayAppender,
     budget: &mut TransactionBudget,
-) -> Result<Vec<ReplayedDeadLetter>, StoreError> {
+) -> Result<Option<Vec<ReplayedDeadLetter>>, StoreError> {
     let destination = request.destination;
-    let max_held_events =
-        EVENTS_MAX.checked_sub(count_unresolved(letters)).ok_or_else(|| too_large_error(held_group))?;
+    let held_group = pending_group.blocked_group;
+    let Some(max_held_events) = EVENTS_MAX.checked_sub(count_unresolved(letters)) else { return Ok(None) };
 
     // A new event of the group must not be appended before the copies.
     tx.write(|tx| tx.lock_log())?;
-    let mut held_events = list_held_events(&*tx, destination, held_group, decisions, max_held_events)?;
-    budget.add_scan(held_group.row.first, cursors::head(&*tx)?);
+    if pending_group.known_seqs.is_none() {
+        budget.add_scan(held_group.row.first, cursors::head(&*tx)?);
+    }
+    let Some(mut held_events) = list_held_events(&*tx, destination, pending_group, max_held_events)? else {
+        return Ok(None);
+    };
 
     let mut total_bytes: i64 = held_events.iter().map(|event| event.bytes).sum();
     for letter in letters.iter().filter(|letter| is_unresolved(letter)) {
@@ -59,22 +72,22 @@ pub(super) fn requeue_group(
         total_bytes += bytes;
     }
     if total_bytes > BYTES_MAX {
-        return Err(too_large_error(held_group));
+        return Ok(None);
     }
 
     let waiting_replays = take_waiting_replays(&mut held_events, letters)?;
     let mut held_events = held_events.into_iter().peekable();
     let mut replays = Vec::new();
     for letter in letters {
-        let Some(&waiting_replay) = waiting_replays.get(&letter.dead_id) else {
-            replays.extend(append_replays(tx, request, std::slice::from_ref(letter), appender, budget)?);
-            continue;
-        };
-
         // After a rewind, events from before the dead letter may be held too.
         while let Some(earlier_event) = held_events.next_if(|event| event.seq < letter.seq) {
             replace_with_copy(tx, destination, earlier_event, appender, budget)?;
         }
+
+        let Some(&waiting_replay) = waiting_replays.get(&letter.dead_id) else {
+            replays.extend(append_replays(tx, request, std::slice::from_ref(letter), appender, budget)?);
+            continue;
+        };
         let copy_seq = replace_with_copy(tx, destination, waiting_replay, appender, budget)?;
         replays.push(ReplayedDeadLetter::new(letter, copy_seq));
     }
@@ -92,7 +105,7 @@ pub(super) fn requeue_group(
         let group = &held_group.line;
         tx.delete_keys(&KeyFilter::of(destination).in_lane(held_group.lane).in_line(group))
     })?;
-    Ok(replays.into_iter().map(|replay| ReplayedDeadLetter { waits: false, ..replay }).collect())
+    Ok(Some(replays.into_iter().map(|replay| ReplayedDeadLetter { waits: false, ..replay }).collect()))
 }
 
 /// Removes the replays of the resolved `letters` from `held_events`, and returns them by the ids of their dead letters.
@@ -135,18 +148,17 @@ fn replace_with_copy(
     Ok(copy_seq)
 }
 
-/// Lists the group's pending events in order, including those that the lane has not read. Fails if
+/// Lists the group's pending events in order, including those that the lane has not read. `None` if
 /// there are more than `max_events`.
 fn list_held_events(
     snapshot: &dyn Snapshot,
     destination: &str,
-    held_group: &BlockedGroupInLane,
-    decisions: &OperatorDecisions,
+    PendingGroup { blocked_group, known_seqs, decisions }: PendingGroup<'_>,
     max_events: usize,
-) -> Result<Vec<HeldEvent>, StoreError> {
-    let BlockedGroupInLane { lane, line: group, row } = held_group;
+) -> Result<Option<Vec<HeldEvent>>, StoreError> {
+    let BlockedGroupInLane { lane, line: group, row } = blocked_group;
     if usize::try_from(row.waiting).is_ok_and(|held_count| held_count > max_events) {
-        return Err(too_large_error(held_group));
+        return Ok(None);
     }
 
     let assignment = snapshot.split(destination)?;
@@ -158,8 +170,9 @@ fn list_held_events(
 
     let mut events = Vec::new();
     let mut read_count = 0;
-    let no_limit = u32::MAX;
-    for seq in snapshot.positions(destination, &scope_of(group), row.first.prev(), log_head, no_limit)? {
+    let search_log =
+        || snapshot.positions(destination, &scope_of(group), row.first.prev(), log_head, /* limit */ u32::MAX);
+    for seq in known_seqs.map_or_else(search_log, Ok)? {
         let Some(event) = snapshot.envelope(seq)? else { continue };
         let is_read = cursors::has_passed(&cursor, seq);
         let is_in_group = lane_and_group_of(&event, &assignment) == (*lane, group.clone())
@@ -173,7 +186,7 @@ fn list_held_events(
             return Err(refused(message, "run the relay until it has read that event, then try again"));
         }
         if events.len() == max_events {
-            return Err(too_large_error(held_group));
+            return Ok(None);
         }
 
         let payload_bytes_to_read = 0;
@@ -188,11 +201,11 @@ fn list_held_events(
         let message = format!("{} holds {} events, but {read_count} of them are stored", group, row.waiting);
         return Err(refused(message, "run `litepost verify`"));
     }
-    Ok(events)
+    Ok(Some(events))
 }
 
 /// The refusal to requeue an ordering group that exceeds the limits of one transaction.
-fn too_large_error(held_group: &BlockedGroupInLane) -> StoreError {
+pub(super) fn too_large_error(held_group: &BlockedGroupInLane) -> StoreError {
     let group = &held_group.line;
     let mebibytes = BYTES_MAX >> 20;
     let message =
