@@ -14,6 +14,7 @@ mod grammar;
 mod inject;
 mod insert;
 pub mod lexer;
+mod named_rows;
 mod operands;
 #[cfg(feature = "postgres")]
 mod outline;
@@ -31,6 +32,7 @@ pub use assigned::{AssignedParameters, ColumnRef};
 pub use grammar::may_compile_later;
 pub use inject::{InjectionResult, ORIGIN_COLUMN, SEQ_COLUMN, inject, inject_unless_present};
 pub use insert::InsertShape;
+pub use named_rows::{ColumnValue, NamedRows, RowChange, RowConditions, RowValue, named_rows};
 pub use operands::{Operand, TypeClass};
 #[cfg(feature = "postgres")]
 pub use outline::{StatementKind, StatementOutline};

@@ -23,9 +23,9 @@ pub struct Database {
     /// Create the file if it does not exist.
     #[serde(default)]
     pub create: bool,
-    /// Enforce foreign keys for the delivered statements.
-    #[serde(default)]
-    pub foreign_keys: bool,
+    /// Enforce foreign keys for the delivered statements. If unset, they are not enforced, and a table with a cascade to another
+    /// one waits until you set it.
+    pub foreign_keys: Option<bool>,
 }
 
 impl Database {

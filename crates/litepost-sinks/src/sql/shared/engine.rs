@@ -24,6 +24,7 @@ use litepost_store::failpoint::{self, Failpoint};
 
 use self::answer::{EventOutcomes, give_up};
 use super::claim::{claim, clean_up};
+use super::dead_rows::DeadRows;
 use super::events_table::EventsTable;
 use super::ledger::{LedgerState, records};
 use super::options::SqlSinkOptions;
@@ -47,6 +48,7 @@ struct SqlSink<S> {
     options: SqlSinkOptions,
     numbers: OutboxSeqNumbering,
     rows: Option<EventsTable>,
+    dead_rows: Option<DeadRows>,
     ledger: Option<LedgerState>,
     deadline: Duration,
     timeouts: LaneTimeouts,
@@ -70,6 +72,7 @@ pub(crate) async fn open<S: SqlSession + 'static>(
     planner.targets_partial_indexes = session.targets_partial_indexes();
     let mut sink = SqlSink {
         rows: options.rows(session.dialect(), context)?,
+        dead_rows: DeadRows::new(context, /* may_block */ false),
         session,
         context: context.clone(),
         planner,
@@ -327,10 +330,13 @@ impl<S: SqlSession> Sink for SqlSink<S> {
             }
             // Dropped in the middle, the session is in an unknown state: only a full answer makes it usable again.
             self.used_up = true;
-            let outcomes = match batch.order {
+            let mut outcomes = match batch.order {
                 DeliveryOrder::InOrder => self.in_order(&batch.events).await,
                 DeliveryOrder::OutOfOrder => self.deliver_out_of_order(&batch.events).await,
             };
+            if let Some(dead_rows) = &mut self.dead_rows {
+                dead_rows.note_outcomes(&batch.events, &mut outcomes).await;
+            }
             self.used_up = outcomes.iter().any(|o| matches!(o, Outcome::Unavailable(_)));
             outcomes
         })

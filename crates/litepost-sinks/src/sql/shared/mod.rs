@@ -6,6 +6,7 @@
 
 pub(crate) mod affinity;
 mod claim;
+mod dead_rows;
 mod engine;
 mod events_table;
 mod exact;
@@ -27,6 +28,7 @@ pub(crate) mod timeouts;
 use litepost_sql::ledger::{self, LedgerStatement};
 
 pub(crate) use claim::{claim, clean_up, read_ledger};
+pub(crate) use dead_rows::{DeadRows, RowVerdict};
 pub(crate) use engine::unavailable;
 pub(crate) use events_table::EventsTable;
 pub(crate) use exact::{ColumnCache, ColumnPrecision, DecimalNumber, TargetColumn, moment, must_keep_spelling};

@@ -11,6 +11,7 @@ use litepost_sql::SqlFault;
 use litepost_sql::sqlite::errors::{self};
 use rusqlite::{CachedStatement, Connection};
 
+use super::checks::StatementChecks;
 use super::guard::StatementAuthorizer;
 use super::{bind, ledger, numbers};
 use crate::sql::shared::affinity::{self, AffinityChecks};
@@ -24,6 +25,7 @@ pub(super) struct BatchExecutor<'t> {
     guard: &'t mut StatementAuthorizer,
     options: &'t SqlSinkOptions,
     planner: &'t mut StatementPlanner,
+    checks: &'t mut StatementChecks,
     numbers: &'t mut OutboxSeqNumbering,
     careful: bool,
     at_hand: Vec<(String, CachedStatement<'t>)>,
@@ -36,11 +38,21 @@ impl<'t> BatchExecutor<'t> {
         db: &'t Connection,
         guard: &'t mut StatementAuthorizer,
         options: &'t SqlSinkOptions,
-        planner: &'t mut StatementPlanner,
+        (planner, checks): (&'t mut StatementPlanner, &'t mut StatementChecks),
         numbers: &'t mut OutboxSeqNumbering,
         careful: bool,
     ) -> Self {
-        Self { db, guard, options, planner, numbers, careful, at_hand: Vec::new(), affinities: AffinityChecks::local() }
+        Self {
+            db,
+            guard,
+            options,
+            planner,
+            checks,
+            numbers,
+            careful,
+            at_hand: Vec::new(),
+            affinities: AffinityChecks::local(),
+        }
     }
 
     /// The table's column or index may be missing: the next event looks again.
@@ -57,6 +69,7 @@ impl<'t> BatchExecutor<'t> {
         {
             return Ok(());
         }
+        self.checks.require_sendable(self.db, self.planner, event, statement)?;
         let planned = self.numbered(event, statement)?;
         if !self.options.allows_affinity {
             self.must_be_exact(statement)?;

@@ -10,6 +10,7 @@ use litepost_core::Unavailable;
 use litepost_sql::dialect::Dialect;
 use litepost_sql::sqlite::errors;
 
+use super::cascades::UndecidedCascades;
 use super::numbers::{BlockingConnection, finish};
 use super::{TargetSettings, session};
 use crate::inspect::InspectionFinding;
@@ -39,6 +40,11 @@ pub(super) fn inspect(settings: &TargetSettings, context: &SinkContext) -> Resul
     let mode: String = db.pragma_query_value(None, "journal_mode", |row| row.get(0)).map_err(fail)?;
     // Nothing here waits: the connection answers at once.
     let mut found = finish(shared::findings(&mut BlockingConnection(&db), context, &settings.options))??;
+    if settings.database.foreign_keys.is_none() {
+        let mut cascades = UndecidedCascades::default();
+        cascades.refresh(&db, &settings.options).map_err(fail)?;
+        found.extend(cascades.findings());
+    }
     // The journal and the WAL are created in the file's directory.
     found.extend(unwritable(&settings.database.path).or_else(|| unwritable(directory(&settings.database.path))));
     if mode == "off" || mode == "memory" {

@@ -5,6 +5,8 @@
 //! before it commits. Works on threads that may block, with one connection per lane.
 
 mod bind;
+mod cascades;
+mod checks;
 mod executor;
 mod guard;
 mod inspect;

@@ -23,6 +23,7 @@ use litepost_sql::sqlite::{OpenedFiles, errors};
 use litepost_store::failpoint::{self, Failpoint};
 use rusqlite::{Connection, InterruptHandle, OpenFlags};
 
+use super::checks::StatementChecks;
 use super::executor::BatchExecutor;
 use super::guard::StatementAuthorizer;
 use super::numbers::{BlockingConnection, finish};
@@ -41,6 +42,7 @@ pub(super) struct SqliteSession {
     planner: StatementPlanner,
     numbers: OutboxSeqNumbering,
     rows: Option<EventsTable>,
+    checks: StatementChecks,
     /// The ledger as it was claimed, until it is compared with the outbox.
     claimed: Option<LedgerClaim>,
     /// The ledger as this session last wrote it, so that another writer is noticed. `None` without a ledger.
@@ -105,7 +107,7 @@ impl SqliteSession {
         // Of this connection only, nothing that stays in the file. Confirmed means on disk.
         db.pragma_update(None, "synchronous", "FULL").map_err(fail)?;
         litepost::platform::use_full_sync(&db).map_err(fail)?;
-        db.pragma_update(None, "foreign_keys", settings.database.foreign_keys).map_err(fail)?;
+        db.pragma_update(None, "foreign_keys", settings.database.foreign_keys.unwrap_or(false)).map_err(fail)?;
         db.set_prepared_statement_cache_capacity(128);
         let guard = StatementAuthorizer::install(&mut db).map_err(fail)?;
         let mut target = Self {
@@ -114,6 +116,7 @@ impl SqliteSession {
             guard,
             numbers: OutboxSeqNumbering::new(&context),
             rows: settings.options.rows(Dialect::Sqlite, &context)?,
+            checks: StatementChecks::new(&settings.database, &context),
             context,
             options: settings.options.clone(),
             planner: StatementPlanner::new(Dialect::Sqlite),
@@ -188,6 +191,12 @@ impl SqliteSession {
 
     /// Applies a batch. An empty one that is out of order only stamps the ledger.
     pub(super) fn apply(&mut self, order: DeliveryOrder, events: &[EventRef]) -> Result<Vec<Outcome>, Unavailable> {
+        let mut outcomes = self.commit_batch(order, events)?;
+        self.checks.note_outcomes(events, &mut outcomes)?;
+        Ok(outcomes)
+    }
+
+    fn commit_batch(&mut self, order: DeliveryOrder, events: &[EventRef]) -> Result<Vec<Outcome>, Unavailable> {
         self.files.check(&self.db)?;
         if order == DeliveryOrder::OutOfOrder {
             // These are retries, perhaps because the table was dropped or altered.
@@ -230,11 +239,11 @@ impl SqliteSession {
         let mut outcomes = Vec::with_capacity(events.len());
         for event in events {
             let line = OrderingGroup::of(event, self.context.ordering);
-            if stopped.contains(&line) {
+            if must_defer(event, &line, &stopped) {
                 outcomes.push(Outcome::Deferred);
                 continue;
             }
-            let outcome = self.apply(order, from_ref(event))?.pop().unwrap_or(Outcome::Deferred);
+            let outcome = self.commit_batch(order, from_ref(event))?.pop().unwrap_or(Outcome::Deferred);
             if outcome != Outcome::Delivered {
                 stopped.insert(line);
             }
@@ -297,11 +306,14 @@ impl SqliteSession {
     ) -> Result<BatchRunOutcome, Unavailable> {
         let mut outcomes = Vec::with_capacity(events.len());
         let mut stopped: HashSet<OrderingGroup> = HashSet::new();
-        let Self { db, guard, planner, numbers, rows, ledger, context, options, careful, limit, .. } = self;
-        let mut speaker = BatchExecutor::new(db, guard, options, planner, numbers, *careful);
+        let Self { db, guard, planner, numbers, rows, checks, ledger, context, options, careful, limit, .. } = self;
+        checks.begin_batch(db, options)?;
+        let mut speaker = BatchExecutor::new(db, guard, options, (planner, checks), numbers, *careful);
         for (at, event) in events.iter().enumerate() {
             let in_order = order == DeliveryOrder::InOrder;
-            if !stopped.is_empty() && (in_order || stopped.contains(&OrderingGroup::of(event, context.ordering))) {
+            if !stopped.is_empty()
+                && (in_order || must_defer(event, &OrderingGroup::of(event, context.ordering), &stopped))
+            {
                 outcomes.push(Outcome::Deferred);
                 continue;
             }
@@ -397,6 +409,11 @@ impl SqliteSession {
             let _ = self.db.execute_batch("ROLLBACK");
         }
     }
+}
+
+/// Whether `event` could overtake a failed statement of the `stopped` groups. One without a key may name that statement's table.
+fn must_defer(event: &EventRef, group: &OrderingGroup, stopped: &HashSet<OrderingGroup>) -> bool {
+    stopped.contains(group) || (event.key.is_none() && !stopped.is_empty())
 }
 
 /// Executes a statement; `None` if it was interrupted at `limit`. The transaction holds its lock already, so no wait is counted.

@@ -8,7 +8,7 @@ use litepost_core::{EventRef, Statement, Unavailable};
 use litepost_sql::SqlFault;
 
 use super::{SqlSink, late};
-use crate::sql::shared::{PlannedStatement, SqlSession, TakeoverVerdict, UnconfirmedHeader, statement_of};
+use crate::sql::shared::{PlannedStatement, RowVerdict, SqlSession, TakeoverVerdict, UnconfirmedHeader, statement_of};
 
 /// The step of an event that is already applied.
 const NO_OP_SQL: &str = "SELECT 1";
@@ -59,6 +59,14 @@ impl<S: SqlSession> SqlSink<S> {
                     let no_op = Statement { sql: NO_OP_SQL.to_owned(), args: BindArgs::Positional(Vec::new()) };
                     return self.planner.plan(no_op).map(Some).map_err(SqlFault::Rejected);
                 }
+            }
+        }
+
+        if let Some(dead_rows) = self.dead_rows.as_mut().filter(|dead_rows| dead_rows.concerns(event)) {
+            match dead_rows.check((&mut self.session, &mut self.planner), (event, &planned), follows_writes).await? {
+                RowVerdict::Send => {}
+                RowVerdict::CommitFirst => return Ok(None),
+                RowVerdict::Reject(rejection) => return Err(SqlFault::Rejected(rejection)),
             }
         }
 

@@ -74,7 +74,10 @@ impl<S: SqlSession> SqlSink<S> {
                 continue;
             }
             let group = OrderingGroup::of(event, self.context.ordering);
-            if only_index.is_some_and(|only| only != index) || groups_with_rejection.contains(&group) {
+            // A statement without a key may name the rejected one's table.
+            let may_overtake =
+                groups_with_rejection.contains(&group) || (event.key.is_none() && !groups_with_rejection.is_empty());
+            if only_index.is_some_and(|only| only != index) || may_overtake {
                 continue;
             }
 
