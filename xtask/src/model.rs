@@ -39,6 +39,8 @@ enum Plans {
     Successor,
     /// A SQL destination with a paused key that drops a table and regains it
     Regain,
+    /// INSERTs, UPDATEs and DELETEs with default settings, whose rows must be right after one plain replay
+    Statement,
 }
 
 /// Runs one search after the other.

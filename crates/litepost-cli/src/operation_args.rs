@@ -16,6 +16,7 @@ use tokio::runtime::{Builder, Runtime};
 use crate::failure::CommandError;
 use crate::file_loop::NotDone;
 use crate::output::harmless;
+use crate::places::SelectedOutbox;
 use crate::store;
 
 /// Who acts, and how.
@@ -95,6 +96,21 @@ impl AuditArgs {
         each: impl FnMut(OperationOutcome),
     ) -> Result<usize, CommandError> {
         self.prepare(location, taking, operation)?
+            .run_selected(operation, selection, each)
+            .map_err(|error| failure(error, location))
+    }
+
+    /// As [`AuditArgs::run_selected`], for a replay, which needs the outbox's configured filters.
+    pub(crate) fn run_replay(
+        &self,
+        SelectedOutbox { location, configured }: &SelectedOutbox,
+        taking: HandoverArgs,
+        operation: &Operation,
+        selection: &DeadFilter,
+        each: impl FnMut(OperationOutcome),
+    ) -> Result<usize, CommandError> {
+        self.prepare(location, taking, operation)?
+            .with_filters(configured.as_ref().map_or_default(crate::commands::locate::routing))
             .run_selected(operation, selection, each)
             .map_err(|error| failure(error, location))
     }

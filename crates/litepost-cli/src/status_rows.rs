@@ -6,6 +6,7 @@ mod affected_files;
 pub(crate) mod findings;
 pub(crate) mod sources;
 
+use litepost_core::pipeline::OperatorDecisions;
 use litepost_core::{LaneAssignment, Millis};
 use litepost_relay::config::OutboxFile;
 use litepost_relay::replica::{self, ReplicaProgress, ReplicaSummary};
@@ -520,8 +521,10 @@ pub(crate) fn find_holds(rows: &mut [StatusRow]) -> Result<(), CommandError> {
                 let oldest = store::read(&outbox.location, |state| {
                     browse::waiting(state, WaitReason::Blocked, Some(&name), &WaitingListPosition::default(), 100)
                 })?;
-                let is_topic =
-                    |key: &WaitingEvent| key.blocks == "topic" && key.key.is_none() && key.state == "backoff";
+                let is_topic = |key: &WaitingEvent| {
+                    let is_rejected = key.error_code.as_deref() != Some(OperatorDecisions::WAITING_FOR_TABLE);
+                    key.blocks == "topic" && key.key.is_none() && key.state == "backoff" && is_rejected
+                };
                 row.blocked_topic =
                     oldest.rows.into_iter().find(is_topic).map(|first| (outbox.database.clone(), first));
             }

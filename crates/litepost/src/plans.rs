@@ -8,11 +8,11 @@ use std::cell::RefCell;
 use std::collections::BTreeSet;
 
 use litepost_core::pipeline::{BlockedGroup, BlockedState, DeadLetter, DeliveryCounters, Settlement};
-use litepost_core::{DeadReason, Millis, OrderingGroup, OrderingGroupKind, Seq};
+use litepost_core::{DeadReason, HeaderFilter, Millis, OrderingGroup, OrderingGroupKind, Seq, TopicFilter};
 use litepost_store::LaneWrite as _;
 use litepost_store::browse::WaitReason;
 use litepost_store::dead::DeadFilter;
-use litepost_store::lanes::{LeaseClaim, LeaseResponse, RetentionPolicy, StartPosition};
+use litepost_store::lanes::{DestinationFilter, LeaseClaim, LeaseResponse, RetentionPolicy, StartPosition};
 use litepost_store::operations::{AuditAttribution, OperationScope, Operator, RewindTo};
 use litepost_store::snapshot::{AsideRead as _, CursorRead as _, DeadRead as _};
 use litepost_store::status;
@@ -229,6 +229,12 @@ fn what_an_operator_asks_for_searches() {
             operator.skip(D, &[Seq(95)]).unwrap();
             let of_one = DeadFilter { destination: Some(D.into()), ..DeadFilter::default() };
             assert_eq!(operator.read(|snapshot| snapshot.dead_letters(&of_one)).unwrap().len(), 1);
+            let mut operator = operator.with_filters(vec![DestinationFilter {
+                destination: D.into(),
+                topics: TopicFilter::parse(["*"]).unwrap(),
+                headers: HeaderFilter::default(),
+                statements_only: false,
+            }]);
             assert_eq!(operator.replay(&of_one).unwrap().len(), 1);
             operator.rewind(D, RewindTo::Seq(Seq(91))).unwrap();
         });

@@ -25,6 +25,7 @@ use crate::args::OutboxArgs;
 use crate::failed_events::{self, AttemptLimits, DetailTable};
 use crate::failure::CommandError;
 use crate::output::{self, BufferedStdout, harmless};
+use crate::places::{OutboxSelection, SelectedOutbox};
 use crate::{places, report, store};
 
 const EXAMPLES: &str = "\
@@ -182,7 +183,8 @@ fn print_list(
 }
 
 fn show_one(show: &DeadShowCommand) -> Result<(), CommandError> {
-    let (location, letter) = find(&show.place, &show.dead_id)?;
+    let selection = show.place.load_usable(LoadPurpose::Look)?;
+    let (SelectedOutbox { location, .. }, letter) = find(&selection, &show.dead_id)?;
     let traceback = store::read(&location, |snapshot| dead::traceback(snapshot, letter.summary.dead_id))?;
     if show.json {
         let mut document = litepost_web::dead_document(&letter);
@@ -200,13 +202,14 @@ fn show_one(show: &DeadShowCommand) -> Result<(), CommandError> {
 }
 
 /// The dead letter with this ID or event id, and the one outbox that has it.
-fn find(place: &OutboxArgs, name: &str) -> Result<(OutboxLocation, DeadEvent), CommandError> {
-    let files = places::locations(&place.load_usable(LoadPurpose::Look)?.existing());
+fn find<'a>(selection: &'a OutboxSelection, name: &str) -> Result<(&'a SelectedOutbox, DeadEvent), CommandError> {
+    let outboxes = selection.existing();
+    let files = places::locations(&outboxes);
     let (files, dead_id) = if let Ok(dead_id) = name.parse() { (files, dead_id) } else { only_of_event(&files, name)? };
     let mut found = Vec::new();
     for location in files {
         let letter = store::read(&location, |snapshot| dead::show(snapshot, dead_id))?;
-        found.extend(letter.map(|letter| (location, letter)));
+        found.extend(outboxes.iter().copied().find(|outbox| outbox.location == location).zip(letter));
     }
     if found.len() > 1 {
         return Err(CommandError::user(

@@ -95,7 +95,7 @@ fn a_rename_and_a_split_wait_while_another_relay_serves_the_old_sink() {
         write(&project, &["a", "b"]);
         let mut old = project.relay();
         old.until("the old relay delivers", |_| received(&project, "out").len() == 2);
-        project.write("new.toml", config(&format!("{sinks} other:other:a")));
+        project.write("new.toml", config(&format!("{sinks} other:other:a")) + "start = 'earliest'");
         let mut new = project.start(&["run", "-c", "new.toml", "--admin", "127.0.0.1:0"]).listening();
         new.until("the new relay delivers its other sink", |_| received(&project, "other") == [1]);
         write(&project, &["a", "b"]);
@@ -130,7 +130,7 @@ fn check_reload_and_the_log_count_the_older_events_of_another_receiver() {
     relay.until("the events are settled", |_| {
         project.column::<i64>("shop.db", "SELECT acked FROM litepost_cursor") == [6]
     });
-    project.configure(&config("old:out:b,c new:elsewhere:a"));
+    project.configure(&(config("old:out:b,c new:elsewhere:a") + "start = 'earliest'"));
     let (checked, reloaded) = (project.litepost(&["check", "--strict"]), project.litepost(&["reload"]));
     assert_eq!((checked.code, reloaded.code), (0, 0), "{checked:#?} {reloaded:#?}");
     let have_arrived = || received(&project, "elsewhere") == [1, 2, 3] && received(&project, "out").len() == 6;

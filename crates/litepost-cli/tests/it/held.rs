@@ -88,7 +88,7 @@ fn never_lifts_the_limit_of_a_file() {
 
 #[test]
 fn a_replay_for_which_there_is_no_room_is_refused_and_what_was_done_is_told() {
-    let place = shop(HOLD);
+    let place = shop("max_attempts = 1\non_dead = 'continue'");
     target(&place, "INSERT INTO bad VALUES (1), (2)");
     write(&place, &[("a", 1), ("b", 2)]);
     run(&place);

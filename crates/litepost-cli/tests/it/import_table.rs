@@ -70,7 +70,7 @@ fn events_keep_their_ids_order_and_versions_and_failed_ones_can_be_replayed() {
         }
         assert!(project.good(&["dead", "list"]).contains("refused"));
         project.good(&["dead", "replay", "--all"]);
-        let expected = json!([["d", 1], ["c", 2], ["1", 3], ["2", 4], ["3", 2], ["b", 1]]);
+        let expected = json!([["d", 1], ["c", 2], ["1", 3], ["2", 4], ["b", 1], ["3", 2]]);
         assert_eq!(delivered(&project, &["id", "version"]), expected);
         assert_eq!(number(&app, "SELECT count(*) FROM OutboxEvents WHERE Status = 'published'"), 6);
     }

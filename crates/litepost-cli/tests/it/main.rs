@@ -68,6 +68,7 @@ mod schema;
 mod servers;
 mod several_files;
 mod sqloutbox;
+mod statements;
 mod status;
 mod support;
 mod surface;

@@ -1,10 +1,10 @@
-//! `start = "continue"`, sinks that a rollback has removed, and staging copies.
+//! Topics that move under the default `start`, sinks that a rollback has removed, and staging copies.
 
 use litepost_testkit::cli::Project;
 
 use crate::edits::{config, project_with_sinks, received, write};
 
-const CONTINUE: &str = "retain = '1d'\nstart = 'continue'";
+const RETAINED: &str = "retain = '1d'";
 
 /// `app` replaces the app's `retain`.
 fn configure(project: &Project, app: &str, sinks: &str) {
@@ -20,16 +20,16 @@ fn run(project: &Project, app: &str, sinks: &str) {
 fn a_successor_gets_what_any_giver_has_pending_and_a_sink_beside_it_gets_everything() {
     let (project, before) = (project_with_sinks("audit:audit:a"), "audit:audit:a one:one:a,b two:two:a,b");
     write(&project, &["a", "a"]);
-    run(&project, CONTINUE, before);
+    run(&project, RETAINED, before);
     project.good(&["pause", "shop.two"]);
     write(&project, &["a"]);
-    run(&project, CONTINUE, before);
+    run(&project, RETAINED, before);
     let after = "audit:audit:a one:one:b two:two:b heir:heir:a";
     write(&project, &["a"]);
-    run(&project, CONTINUE, after);
+    run(&project, RETAINED, after);
     assert_eq!([received(&project, "one"), received(&project, "heir")], [&[1, 2, 3][..], &[3, 4]]);
 
-    run(&project, CONTINUE, &format!("{after} beside:beside:a"));
+    run(&project, RETAINED, &format!("{after} beside:beside:a"));
     assert_eq!([received(&project, "audit"), received(&project, "beside")], [[1, 2, 3, 4]; 2]);
     project.good(&["verify"]);
 }
@@ -41,9 +41,9 @@ fn a_sink_beside_a_successor_gets_everything_whenever_events_came_during_a_rollb
         let project = project_with_sinks(before);
         for (step, sinks) in [before, after, before, after].into_iter().enumerate() {
             write(&project, &["a"][..usize::from(steps_with_events >> step & 1 == 1)]);
-            run(&project, CONTINUE, sinks);
+            run(&project, RETAINED, sinks);
         }
-        run(&project, CONTINUE, &format!("{after} beside:beside:a"));
+        run(&project, RETAINED, &format!("{after} beside:beside:a"));
         let count = |sink| received(&project, sink).len();
         let all = steps_with_events.count_ones() as usize;
         assert_eq!([count("old") + count("new"), count("beside")], [all; 2], "{steps_with_events:04b}");
@@ -54,10 +54,10 @@ fn a_sink_beside_a_successor_gets_everything_whenever_events_came_during_a_rollb
 fn a_topic_can_move_in_two_edits() {
     let project = project_with_sinks("old:old:a,b");
     write(&project, &["a", "a"]);
-    run(&project, CONTINUE, "audit:audit:a old:old:a,b");
-    run(&project, CONTINUE, "audit:audit:a old:old:b");
+    run(&project, RETAINED, "audit:audit:a old:old:a,b");
+    run(&project, RETAINED, "audit:audit:a old:old:b");
     write(&project, &["a"]);
-    run(&project, CONTINUE, "audit:audit:a old:old:b new:new:a");
+    run(&project, RETAINED, "audit:audit:a old:old:b new:new:a");
     assert_eq!(received(&project, "new"), [3]);
 }
 
@@ -68,7 +68,7 @@ fn check_advises_continue_only_for_a_sink_that_takes_a_topic_over() {
     write(&project, &["a", "b"]);
     run(&project, "retain = '1d'", "old:old:a,b");
     for (sinks, start, is_advised) in [
-        ("old:old:b new:new:a", "", true),
+        ("old:old:b new:new:a", "", false),
         ("old:old:b new:new:a", "start = 'now'", true),
         ("old:old:b new:new:a", "start = 'earliest'", false),
         ("old:old:b new:new:a", "start = 'continue'", false),
@@ -77,7 +77,7 @@ fn check_advises_continue_only_for_a_sink_that_takes_a_topic_over() {
     ] {
         project.configure(&(config(sinks) + start));
         let answer = project.litepost(&["check", "--strict"]);
-        assert_eq!((answer.code, answer.says("start = \"continue\" in [app.shop]")), (0, is_advised), "{answer:?}");
+        assert_eq!((answer.code, answer.says("remove start = \"now\"")), (0, is_advised), "{answer:?}");
     }
 }
 

@@ -125,15 +125,16 @@ fn a_letter_goes_back_into_its_own_line_and_none_of_its_topic() {
 
 /// In strict order the topic is the line, whatever the keys are.
 #[test]
-fn whoever_replays_into_a_topic_that_is_held_is_told_that_it_waits() {
+fn a_replay_releases_the_topic_that_its_dead_letter_holds() {
     let place = shop(&format!("{HOLD}\nordering = 'strict'"));
     target(&place, "INSERT INTO bad VALUES (1)");
     write(&place, &[("k", 1), ("j", 2)]);
     run(&place);
-    let told = place.good(&["dead", "replay", "1"]);
-    assert!(told.contains("1 replayed event will wait behind a held key"), "{told}");
+    target(&place, "DELETE FROM bad");
+    place.good(&["dead", "replay", "1"]);
     place.good(&["dead", "purge", "--older-than", "0s"]);
-    assert_eq!(applied(&place), "");
+    run(&place);
+    assert_eq!(applied(&place), "1 2");
 }
 
 #[test]
@@ -181,7 +182,7 @@ fn what_a_target_lacks_and_the_log_has_no_more_is_told_and_the_rest_applied_when
 
 #[test]
 fn a_letter_that_was_replayed_and_purged_is_applied_once_by_a_rewind() {
-    let place = shop(ONCE);
+    let place = shop(&format!("{ONCE}\non_dead = 'continue'"));
     target(&place, "INSERT INTO bad VALUES (2)");
     write(&place, &[("a", 1), ("a", 2), ("b", 3)]);
     run(&place);
@@ -272,7 +273,7 @@ fn a_dead_letter_is_delivered_by_its_replay_alone() {
     run(&place);
     assert_eq!((applied(&place).as_str(), letters(&place)), ("3", 2));
     place.good(&["verify", "--remote"]);
-    place.good(&["dead", "replay", "--all"]);
+    place.good(&["dead", "replay", "--all", "--out-of-order"]);
     run(&place);
     assert_eq!(applied(&place), "3 1 2");
 }

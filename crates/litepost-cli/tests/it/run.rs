@@ -180,7 +180,7 @@ fn bad_sql_waits_for_its_next_attempt_and_stops_nobody_else() {
     assert_eq!((dead["dead"].as_array().unwrap().len(), dead["dead"][0]["reason"].as_str()), (1, Some("permanent")));
     let status: serde_json::Value = serde_json::from_str(&place.good(&["status", "--json"])).unwrap();
     let warehouse = status["destinations"].as_array().unwrap().iter().find(|row| row["name"] == "warehouse").unwrap();
-    assert_eq!((warehouse["blocked_keys"].as_i64(), warehouse["dead"].as_i64()), (Some(1), Some(1)));
+    assert_eq!(["blocked_keys", "held_keys", "dead"].map(|name| warehouse[name].as_i64().unwrap()), [2, 1, 1]);
 }
 
 #[test]

@@ -13,7 +13,7 @@ const IMPATIENT: &str = "retry = { first = \"1ms\", cap = \"1ms\", max_attempts 
 async fn a_poisoned_statement_holds_its_key_alone_then_becomes_a_dead_letter() {
     let mut desk = Desk::new();
     desk.target();
-    desk.config("", None, Some(IMPATIENT));
+    desk.config("on_dead = 'continue'", None, Some(IMPATIENT));
     desk.statement("good", "INSERT INTO stock VALUES (?, ?)", &[1, 1]);
     desk.statement("bad", "INSERT INTO stock VALUES (?, ?)", &[2, -1]);
     desk.statement("bad", "INSERT INTO stock VALUES (?, ?)", &[3, 1]);

@@ -17,7 +17,7 @@ use rusqlite::Connection;
 
 use crate::desk::{Desk, only};
 
-const IMPATIENT: &str = "retry = { first = \"1ms\", cap = \"1ms\", max_attempts = 2 }";
+const IMPATIENT: &str = "retry = { first = \"1ms\", cap = \"1ms\", max_attempts = 2 }\non_dead = 'continue'";
 
 /// A server over `copy.db` with the table `stock(id, n)`, `n` positive.
 fn server(desk: &Desk, options: HranaOptions) -> HranaServer {

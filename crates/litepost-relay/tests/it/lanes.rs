@@ -92,7 +92,8 @@ impl Target for litepost_testkit::servers::Postgres {
 
 fn configure(desk: &Desk, target: &dyn Target, keys: &str) {
     let text = format!(
-        "[app.shop]\ndatabase = 'shop.db'\nlease = '1s'\nretain = '1h'\n[app.shop.db.copy]\ntables = ['stock']\nbatch_size = 7\n\
+        "[app.shop]\ndatabase = 'shop.db'\nlease = '1s'\nretain = '1h'\non_dead = 'continue'\n\
+         [app.shop.db.copy]\ntables = ['stock']\nbatch_size = 7\n\
          retry = {{ first = '1ms', cap = '1ms', max_attempts = 2 }}\n{keys}\n{}\n",
         target.config()
     );

@@ -4,6 +4,7 @@
 
 mod brokers;
 mod copies;
+mod dead_rows;
 mod desk;
 mod embedded;
 mod endless;

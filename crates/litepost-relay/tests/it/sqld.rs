@@ -15,7 +15,7 @@ fn start(options: HranaOptions) -> (Desk, HranaServer) {
     desk.target().pragma_update(None, "journal_mode", "wal").unwrap();
     let server = HranaServer::start(&desk.path("copy.db"), options);
     let config = format!(
-        "[app.shop]\ndatabase = 'shop.db'\n[app.shop.db.copy]\ntype = 'libsql'\ntables = ['stock']\n\
+        "[app.shop]\ndatabase = 'shop.db'\non_dead = 'continue'\n[app.shop.db.copy]\ntype = 'libsql'\ntables = ['stock']\n\
          retry = {{ first = '5ms', cap = '20ms', max_attempts = 1 }}\nconnection.url = '{}'\n",
         server.url()
     );

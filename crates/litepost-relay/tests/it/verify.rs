@@ -8,6 +8,7 @@ use litepost_core::{Millis, Seq};
 use litepost_relay::config::{Config, LoadPurpose};
 use litepost_relay::remote;
 use litepost_store::lanes::RetentionPolicy;
+use litepost_store::operations::ReplayOptions;
 use litepost_store::verify::{LedgerProblem, VerifyProblem, verify as verify_store};
 use rusqlite::{Connection, TransactionBehavior};
 
@@ -18,7 +19,7 @@ use crate::desk::Desk;
 async fn the_books_are_kept_by_topic_through_pruning_replays_rewinds_and_changes() {
     let mut desk = Desk::new();
     desk.target();
-    let retry = "retry = { first = \"1ms\", cap = \"1ms\", max_attempts = 1 }";
+    let retry = "retry = { first = \"1ms\", cap = \"1ms\", max_attempts = 1 }\non_dead = 'continue'";
     let configure = |desk: &Desk, keys: &str| desk.config(keys, Some("topics = [\"*\"]"), Some(retry));
     configure(&desk, "retain_rows = 5\nlanes = 2");
     for n in 1..=60 {
@@ -46,7 +47,8 @@ async fn the_books_are_kept_by_topic_through_pruning_replays_rewinds_and_changes
     desk.verify();
     let mut operator = crate::operate::operator(&desk.path("shop.db"));
     let two = litepost_store::dead::DeadFilter { ids: vec![1, 2], ..litepost_store::dead::DeadFilter::default() };
-    operator.replay(&two).unwrap();
+    let options = ReplayOptions { out_of_order: true, ..ReplayOptions::default() };
+    operator.replay_each(&two, options, drop).unwrap();
     operator.purge(&litepost_store::dead::DeadFilter::default(), -1).unwrap();
     operator.rewind("shop.audit", litepost_store::operations::RewindTo::Seq(Seq(118))).unwrap();
     desk.verify();

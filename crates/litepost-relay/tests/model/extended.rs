@@ -4,6 +4,7 @@ use crate::plan::Kind::Later;
 use crate::plan::Plan;
 use crate::plan::Step::{Add, Crash, Drain, Forget, Lanes, Prune, Replace, Write};
 use crate::search;
+use crate::statements::StatementPlan;
 
 #[test]
 fn search_random_plans_in_sqlite() {
@@ -58,6 +59,17 @@ fn search_regain_plans_in_sqlite() {
 #[cfg(feature = "postgres")]
 fn search_regain_plans_in_postgres() {
     search(Plan::with_regained_table, 4, Some(&crate::postgres()));
+}
+
+#[test]
+fn search_statement_plans_in_sqlite() {
+    search(StatementPlan::random, 40, None);
+}
+
+#[test]
+#[cfg(feature = "postgres")]
+fn search_statement_plans_in_postgres() {
+    search(StatementPlan::random, 8, Some(&crate::postgres()));
 }
 
 /// With over 1,000 scheduled events, lanes change and a destination is forgotten in several transactions.

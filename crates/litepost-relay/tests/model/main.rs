@@ -18,18 +18,22 @@ mod outbox;
 mod places;
 mod plan;
 mod relays;
+mod statements;
 #[cfg(feature = "postgres")]
 mod system;
 mod world;
 
+use std::fmt::Debug;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::Path;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use litepost_testkit::servers::Postgres;
 
 use crate::outbox::Outbox;
-use crate::plan::Plan;
+use crate::plan::{Plan, Step};
+use crate::statements::StatementPlan;
 use crate::world::World;
 
 /// Runs wait for timers much of the time, so several share a core.
@@ -41,36 +45,63 @@ fn setting(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|value| value.parse().unwrap())
 }
 
+/// A plan. Any list of its steps is a valid plan too.
+trait Runnable: Clone + Debug {
+    type Step: Clone;
+
+    fn steps(&self) -> &[Self::Step];
+
+    fn with_steps(&self, steps: Vec<Self::Step>) -> Self;
+
+    fn run(&self, folder: &Path, outbox: Outbox, server: Option<&Postgres>);
+}
+
+impl Runnable for Plan {
+    type Step = Step;
+
+    fn steps(&self) -> &[Step] {
+        &self.steps
+    }
+
+    fn with_steps(&self, steps: Vec<Step>) -> Self {
+        Self { steps, ..self.clone() }
+    }
+
+    fn run(&self, folder: &Path, outbox: Outbox, _server: Option<&Postgres>) {
+        World::new(self, folder, outbox).run();
+    }
+}
+
 /// Runs a plan with its outbox in `server`, or in SQLite. Panics if litepost disagrees with the model.
-fn run(plan: &Plan, server: Option<&Postgres>) {
+fn run(plan: &impl Runnable, server: Option<&Postgres>) {
     let folder = tempfile::tempdir().unwrap();
     let outbox = match server {
         #[cfg(feature = "postgres")]
         Some(server) => Outbox::postgres(server, relays::runtime()),
         _ => Outbox::sqlite(folder.path()),
     };
-    World::new(plan, folder, outbox).run();
+    plan.run(folder.path(), outbox, server);
 }
 
-fn disagreement(plan: &Plan, server: Option<&Postgres>) -> Option<String> {
+fn disagreement(plan: &impl Runnable, server: Option<&Postgres>) -> Option<String> {
     let panic = catch_unwind(AssertUnwindSafe(|| run(plan, server))).err()?;
     Some(panic.downcast_ref::<String>().cloned().unwrap_or_default())
 }
 
 /// The shortest plan found that fails in the same way, with its message. Shrinking takes minutes, so it is off unless
 /// `MODEL_SHRINK` gives a number of runs.
-fn shrink(plan: &Plan, mut message: String, server: Option<&Postgres>) -> (Plan, String) {
+fn shrink<P: Runnable>(plan: &P, mut message: String, server: Option<&Postgres>) -> (P, String) {
     let kind = |message: &str| message.split(':').next().map(str::to_owned);
     let runs = usize::try_from(setting("MODEL_SHRINK").unwrap_or(0)).unwrap();
     let fails = |steps: &[_]| {
-        let found = disagreement(&Plan { steps: steps.to_vec(), ..plan.clone() }, server);
+        let found = disagreement(&plan.with_steps(steps.to_vec()), server);
         Ok::<_, ()>(found.filter(|found| kind(found) == kind(&message)).map(|found| message = found).is_some())
     };
-    let steps = litepost_torture::shortest_list(&plan.steps, runs, fails).unwrap();
-    (Plan { steps, ..plan.clone() }, message)
+    let steps = litepost_torture::shortest_list(plan.steps(), runs, fails).unwrap();
+    (plan.with_steps(steps), message)
 }
 
-fn search(plan_of: fn(u64) -> Plan, seeds: u64, server: Option<&Postgres>) {
+fn search<P: Runnable>(plan_of: fn(u64) -> P, seeds: u64, server: Option<&Postgres>) {
     let first = setting("MODEL_SEED").unwrap_or(0);
     let (next, end, failures) =
         (AtomicU64::new(first), first + setting("MODEL_SEEDS").unwrap_or(seeds), Mutex::new(Vec::new()));
@@ -101,4 +132,9 @@ fn postgres() -> Postgres {
 #[test]
 fn search_random_plans() {
     search(Plan::random, 4, None);
+}
+
+#[test]
+fn search_statement_plans() {
+    search(StatementPlan::random, 4, None);
 }

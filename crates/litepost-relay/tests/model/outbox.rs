@@ -75,7 +75,7 @@ impl Outbox {
         outbox
     }
 
-    fn execute(&self, sql: &str) {
+    pub(crate) fn execute(&self, sql: &str) {
         match &self.client {
             Client::Sqlite(connection) => connection.execute_batch(sql).unwrap(),
             #[cfg(feature = "postgres")]

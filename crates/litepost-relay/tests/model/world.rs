@@ -2,6 +2,7 @@
 
 use std::cell::RefCell;
 use std::future;
+use std::path::Path;
 use std::time::Duration;
 
 use litepost_core::{BreakerPolicy, RetryPolicy};
@@ -9,7 +10,6 @@ use litepost_relay::config::{Config, LoadPurpose};
 use litepost_relay::relay::{DrainOutcome, Relay, RelayConfig, RunReport};
 use litepost_store::operations::{AuditAttribution, Operator};
 use litepost_store::{Snapshot, Store, StoreError, StoreReader, clock};
-use tempfile::TempDir;
 
 use crate::layout::{Layout, Presence, RESCUE, place};
 use crate::oracle::Oracle;
@@ -34,18 +34,18 @@ pub(crate) struct World<'a> {
     pub(crate) is_confirmed: bool,
     /// When the last event of [`Kind::Soon`] is due.
     due_at: i64,
-    folder: TempDir,
+    folder: &'a Path,
 }
 
 impl<'a> World<'a> {
-    pub(crate) fn new(plan: &'a Plan, folder: TempDir, outbox: Outbox) -> Self {
+    pub(crate) fn new(plan: &'a Plan, folder: &'a Path, outbox: Outbox) -> Self {
         let store = outbox.location.store();
         Self {
             relays: Vec::new(),
             plan,
             layout: Layout::new(),
             oracle: Oracle::new(plan),
-            places: Places::new(folder.path()),
+            places: Places::new(folder),
             reader: store.reader().unwrap().into(),
             operator: Operator::open(&*store, AuditAttribution::default()).unwrap().into(),
             store,
@@ -189,7 +189,7 @@ impl<'a> World<'a> {
     }
 
     pub(crate) fn config(&self) -> Config {
-        let path = self.folder.path().join("litepost.toml");
+        let path = self.folder.join("litepost.toml");
         std::fs::write(&path, self.layout.toml(&self.outbox.database, self.plan)).unwrap();
         Config::load(&path, LoadPurpose::Deliver).unwrap()
     }

@@ -345,7 +345,12 @@ fn replay_chunk(
                     Some(decisions) => decisions,
                     unread => unread.insert(tx.decisions(request.destination)?),
                 };
-                let pending_group = requeue::PendingGroup { blocked_group: &held_group, known_seqs: None, decisions };
+                let pending_group = requeue::PendingGroup {
+                    blocked_group: &held_group,
+                    known_seqs: None,
+                    decisions,
+                    fallback_filter: None,
+                };
                 requeue::requeue_group(tx, request, pending_group, &letters, &mut appender, &mut budget)?
                     .ok_or_else(|| requeue::too_large_error(&held_group))?
             }

@@ -10,6 +10,7 @@ use super::wait_notice::WaitNotice;
 use super::{AuditAttribution, cursors};
 use crate::admin::{AdminConnection, AdminTx, CommitOrder};
 use crate::failpoint::{self, Failpoint};
+use crate::lanes::DestinationFilter;
 use crate::snapshot::Snapshot;
 use crate::state::LanePosition;
 use crate::{Store, StoreError};
@@ -35,6 +36,8 @@ pub struct Operator {
     pub(super) is_cancelled: Box<dyn Fn() -> bool + Send>,
     pub(super) progress_reporter: Box<dyn Fn(i64, i64) + Send>,
     wait_reporter: Option<fn(&str)>,
+    /// See [`Operator::with_filters`].
+    pub(super) configured_filters: Vec<DestinationFilter>,
     pub(super) force: bool,
     pub(super) dry_run: bool,
     pub(super) reapply: bool,
@@ -94,6 +97,7 @@ impl Operator {
             is_cancelled: Box::new(|| false),
             progress_reporter: Box::new(|_, _| ()),
             wait_reporter: None,
+            configured_filters: Vec::new(),
             force: false,
             dry_run: false,
             reapply: false,
@@ -123,6 +127,12 @@ impl Operator {
     #[must_use]
     pub fn if_unused(self, lanes: Vec<LanePosition>) -> Self {
         Self { unused_lanes: Some(lanes), ..self.patience(Duration::ZERO) }
+    }
+
+    /// Tells a replay which events a destination takes if no relay has recorded that yet, as after an import.
+    #[must_use]
+    pub fn with_filters(self, configured_filters: Vec<DestinationFilter>) -> Self {
+        Self { configured_filters, ..self }
     }
 
     /// Stops waiting for lanes as soon as `is_cancelled` returns true.

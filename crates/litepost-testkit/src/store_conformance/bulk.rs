@@ -10,11 +10,12 @@ use litepost_store::operations::{ReplayedDeadLetter, head};
 use super::fixture::{D, Outbox, ids, key, refused, settlement, waits};
 use super::{Create, Input};
 
-/// 150 dead letters of the key `k` and one more event, which is `held` behind them or delivered. The payloads of 100 dead letters
-/// fill a chunk on any machine.
+/// 150 dead letters of the key `k` and one more event, which is `held` behind them, or is delivered and has another key. The
+/// payloads of 100 dead letters fill a chunk on any machine.
 fn large_letters(create: Create, held: bool) -> Outbox {
     let mut outbox = Outbox::new(create, 0, 1);
-    outbox.harness.enqueue(&vec![Input::new("orders", "k", &"x".repeat(21_000)); 151]);
+    let event = |key| Input::new("orders", key, &"x".repeat(21_000));
+    outbox.harness.enqueue(&[vec![event("k"); 150], vec![event(if held { "k" } else { "other" })]].concat());
     let dead: Vec<_> = (1..=150).map(|seq| (seq, DeadReason::Permanent)).collect();
     let blocked = held.then(|| (key("k"), waits(151, 1, BlockedState::Held)));
     outbox.settle(0, &settlement(151, &dead, blocked.into_iter().collect()));

@@ -246,7 +246,7 @@ pub(super) fn fast_forward_keeps_the_counts_of_dead_letters(create: Create) {
 pub(super) fn a_rewind_delivers_a_replayed_event_once(create: Create) {
     let mut outbox = Outbox::new(create, 20, 1);
     outbox.delivered(20, &[(3, DeadReason::Permanent), (5, DeadReason::Permanent), (8, DeadReason::Permanent)]);
-    assert_eq!(outbox.operator().replay(&ids(&[2])).unwrap()[0].replayed_as, Seq(21));
+    assert_eq!(outbox.replay_out_of_order(&ids(&[2]), false).unwrap()[0].replayed_as, Seq(21));
     outbox.operator().discard(&ids(&[3])).unwrap();
     let replay = Settlement {
         acked: Seq(21),

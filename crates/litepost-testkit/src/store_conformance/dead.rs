@@ -38,8 +38,8 @@ pub(super) fn an_edit_changes_the_replay_and_not_the_dead_letter(create: Create)
 
 pub(super) fn a_replay_repeats_the_event_for_one_destination(create: Create) {
     let outbox = three_dead(create);
-    let dry = outbox.operator().dry_run(true).replay(&DeadFilter::default()).unwrap();
-    let done = outbox.operator().replay(&DeadFilter::default()).unwrap();
+    let dry = outbox.replay_out_of_order(&DeadFilter::default(), true).unwrap();
+    let done = outbox.replay_out_of_order(&DeadFilter::default(), false).unwrap();
     assert_eq!(dry, done);
     let id = outbox.read(|state| state.event(Seq(3))).unwrap().id.to_string();
     assert_eq!(
@@ -67,8 +67,7 @@ pub(super) fn a_replay_repeats_the_event_for_one_destination(create: Create) {
     assert_eq!(refused(outbox.operator().replay(&ids(&[9]))), "there is no dead letter 9");
     assert_eq!(refused(outbox.operator().replay_edited(9, &NewBody::default())), "there is no dead letter 9");
     assert_eq!(outbox.operator().replay(&DeadFilter::default()).unwrap(), [], "each once");
-    let trail = ["ann replay shop.audit why", "ann replay - why"];
-    assert_eq!(outbox.audit(), trail, "a refusal leaves no entry, and an empty selection has no destination");
+    assert_eq!(outbox.audit(), ["ann replay shop.audit why"], "a refusal and an empty selection leave no entry");
     outbox.healthy();
 }
 
@@ -145,11 +144,11 @@ pub(super) fn an_event_that_was_skipped_before_a_hold_stays_a_dead_letter(create
     outbox.healthy();
 }
 
-pub(super) fn dead_letters_that_hold_nothing_are_appended(create: Create) {
+pub(super) fn a_dead_letter_that_holds_nothing_goes_ahead_of_blocked_events(create: Create) {
     let outbox = held(create, &[(5, DeadReason::Permanent)], waits(15, 2, BlockedState::Backoff));
     let done = outbox.operator().replay_in_order(D, "k4").unwrap();
-    assert_eq!((done.put_back, done.replayed[0].replayed_as), (false, Seq(31)));
-    assert_eq!(outbox.keys(|key| key.row.waiting), [2]);
+    assert_eq!((done.put_back, done.replayed[0].replayed_as), (true, Seq(5)));
+    assert_eq!(outbox.keys(|key| key.row.waiting), [3]);
     outbox.healthy();
     let outbox = held(create, &[(25, DeadReason::Permanent)], waits(5, 2, BlockedState::Held));
     assert_eq!(refused(outbox.operator().replay_in_order(D, "k4")), "dead letter 1 is newer than the held event 5");
@@ -160,9 +159,11 @@ pub(super) fn dead_letters_that_hold_nothing_are_appended(create: Create) {
 
 pub(super) fn held_events_are_appended_again_when_a_settled_event_is_between(create: Create) {
     let outbox = held(create, &[(5, DeadReason::Permanent)], waits(25, 1, BlockedState::Held));
-    let dry = outbox.operator().dry_run(true).replay_in_order(D, "k4").unwrap();
-    assert_eq!(outbox.operator().replay_in_order(D, "k4").unwrap(), dry);
-    assert_eq!((dry.put_back, dry.replayed[0].replayed_as, outbox.read(head)), (true, Seq(31), Seq(32)));
+    assert_eq!(outbox.operator().replay_in_order(D, "k4").unwrap().replayed, [], "15 has overtaken it");
+
+    let dry = outbox.replay_out_of_order(&ids(&[1]), true).unwrap();
+    assert_eq!(outbox.replay_out_of_order(&ids(&[1]), false).unwrap(), dry);
+    assert_eq!((dry[0].replayed_as, outbox.read(head)), (Seq(31), Seq(32)));
     let [original, copy] = [25, 32].map(|seq| outbox.read(|state| state.event(Seq(seq))).unwrap());
     assert_eq!((&*copy.id, copy.payload.bytes()), (&*original.id, original.payload.bytes()));
     assert_eq!(copy.only_for.as_deref(), Some(D));

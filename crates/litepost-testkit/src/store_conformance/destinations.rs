@@ -5,7 +5,7 @@ use litepost_core::{DeadReason, Millis, Seq};
 use litepost_store::dead::DeadFilter;
 use litepost_store::lanes::StartPosition;
 use litepost_store::operations::{
-    self, CommandSelector, DestinationLoss, ForgetReport, LostLane, OperationScope, RewindReport, RewindTo,
+    self, CommandSelector, DestinationLoss, ForgetReport, LostLane, NewBody, OperationScope, RewindReport, RewindTo,
 };
 
 use super::Create;
@@ -64,7 +64,7 @@ pub(super) fn only_lost_events_are_applied_again(create: Create) {
 pub(super) fn a_rename_moves_all_state_and_keeps_the_state_name(create: Create) {
     const NEW: &str = "shop.new";
     let mut outbox = troubled(create);
-    outbox.operator().replay(&DeadFilter::default()).unwrap();
+    outbox.write(|tx| tx.append_replay(1, &NewBody::default(), Millis(1)).map(drop));
     outbox.lanes.register(NEW, 1.into(), StartPosition::Earliest).unwrap();
     assert_eq!(
         refused(outbox.operator().begin_rename(NEW, D)),

@@ -8,7 +8,9 @@ use litepost_core::{DeadReason, LaneAssignment, Millis, OrderingGroup, OrderingG
 use litepost_store::admin::{AdminTx, BlockedGroupInLane, CommitOrder, KeyFilter};
 use litepost_store::dead::DeadFilter;
 use litepost_store::lanes::{Lease, LeaseClaim, LeaseHeartbeat, LeaseResponse, StartPosition};
-use litepost_store::operations::{self, AuditAttribution, AuditEntry, DeliveryHistory, Operator};
+use litepost_store::operations::{
+    self, AuditAttribution, AuditEntry, DeliveryHistory, Operator, ReplayOptions, ReplayedDeadLetter,
+};
 use litepost_store::snapshot::{Cursor, TopicCounters};
 use litepost_store::{LaneWrite, Snapshot, Store, StoreError};
 
@@ -49,6 +51,20 @@ impl Outbox {
     pub(super) fn operator(&self) -> Operator {
         let who = AuditAttribution { actor: "ann".into(), reason: Some("why".into()) };
         Operator::open(self.store(), who).unwrap().patience(Duration::from_millis(40))
+    }
+
+    /// Replays the selected dead letters, even those that later events have overtaken.
+    pub(super) fn replay_out_of_order(
+        &self,
+        filter: &DeadFilter,
+        dry_run: bool,
+    ) -> Result<Vec<ReplayedDeadLetter>, StoreError> {
+        let options = ReplayOptions { out_of_order: true, ..ReplayOptions::default() };
+        let mut replays = Vec::new();
+        self.operator()
+            .dry_run(dry_run)
+            .replay_each(filter, options, |outcome| replays.extend_from_slice(outcome.replays()))?;
+        Ok(replays)
     }
 
     pub(super) fn acquire(&mut self, lane: u32, lease_ms: i64) -> Lease {

@@ -103,7 +103,7 @@ macro_rules! store_conformance {
             dead::a_replay_repeats_the_event_for_one_destination,
             dead::only_resolved_dead_letters_are_purged_and_counted,
             dead::dead_letters_go_back_in_front_of_their_held_key,
-            dead::dead_letters_that_hold_nothing_are_appended,
+            dead::a_dead_letter_that_holds_nothing_goes_ahead_of_blocked_events,
             dead::an_event_that_was_skipped_before_a_hold_stays_a_dead_letter,
             dead::dead_letters_are_put_back_after_pruning,
             dead::held_events_are_appended_again_when_a_settled_event_is_between,

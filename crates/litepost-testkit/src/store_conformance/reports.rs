@@ -124,8 +124,8 @@ pub(super) fn a_journey_follows_from_the_stored_state(create: Create) {
         ..Settlement::default()
     };
     outbox.settle(0, &settlement);
-    outbox.operator().replay(&ids(&[2])).unwrap();
-    outbox.operator().discard(&ids(&[3])).unwrap();
+    outbox.replay_out_of_order(&ids(&[2]), false).unwrap();
+    outbox.write(|tx| tx.discard(3, litepost_store::clock::wall()));
     outbox.operator().skip(D, &[Seq(22)]).unwrap();
     outbox.lanes.register("shop.new", 1.into(), StartPosition::Now).unwrap();
     outbox.healthy();

@@ -278,18 +278,27 @@ async fn a_replay_in_order_takes_only_the_selected_dead_letters() {
 }
 
 #[tokio::test]
-async fn the_preview_of_a_replay_warns_that_it_waits_behind_held_events() {
+async fn the_preview_of_an_overtaken_replay_offers_to_send_it_out_of_order() {
     let folder = tempfile::tempdir().unwrap();
     let file = outbox(folder.path());
-    hold_after_skip(&file);
-    let base = served(admin(file, None, 60_000)).await;
+    // The event 2 has that key too, and is delivered.
+    let overtake = "UPDATE litepost_dead SET key = 'k2'; UPDATE litepost_cursor SET acked = 2, dead = 1, delivered = 1";
+    rusqlite::Connection::open(&file).unwrap().execute_batch(overtake).unwrap();
+    let base = served(admin(file.clone(), None, 60_000)).await;
+    let submit = async |page: &str, button: &str| {
+        let form = page.split("<form").find(|form| form.contains("act/dead/replay\"") && form.contains(button));
+        let (form, _) = form.and_then(|form| form.split_once("</form>")).unwrap_or_else(|| panic!("{page}"));
+        let request = Client::new().post(format!("{base}/act/dead/replay")).header("origin", &base);
+        request.body(hidden_fields(form)).send().await.unwrap().text().await.unwrap()
+    };
 
-    let (_, page) = get(&format!("{base}/dead/0/2")).await;
-    let (_, section) = page.split_once("act/dead/replay\"").unwrap();
-    let (form, _) = section.split_once("</form>").unwrap();
-    let request = Client::new().post(format!("{base}/act/dead/replay")).header("origin", &base);
-    let preview = request.body(hidden_fields(form)).send().await.unwrap().text().await.unwrap();
-    assert!(preview.contains("waits behind its held events"), "{preview}");
+    let preview = submit(&get(&format!("{base}/dead/0/1")).await.1, "").await;
+    assert!(preview.contains("Dead letter 1 (key k2): a later event of its key was already delivered"), "{preview}");
+
+    let preview = submit(&preview, "Replay out of order").await;
+    assert_eq!(number(&file, "SELECT count(replayed_at) FROM litepost_dead"), 0);
+    submit(&preview, "name=\"confirm").await;
+    assert_eq!(number(&file, "SELECT count(replayed_at) FROM litepost_dead"), 1);
 }
 
 #[tokio::test]

@@ -7,6 +7,7 @@ use std::process::Command;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use clap::Args;
+use litepost_relay::config::LoadPurpose;
 use litepost_store::StoredValue;
 use litepost_store::dead::DeadFilter;
 use litepost_store::operations::{EditReport, NewBody, Operation, OperationOutcome};
@@ -51,7 +52,9 @@ pub(super) struct EditCommand {
 }
 
 pub(super) fn edit(command: &EditCommand) -> Result<(), CommandError> {
-    let (location, letter) = find(&command.place, &command.dead_id)?;
+    let selection = command.place.load_usable(LoadPurpose::Look)?;
+    let (outbox, letter) = find(&selection, &command.dead_id)?;
+    let location = &outbox.location;
     let body = NewBody {
         payload: new_payload(command, &letter.payload)?,
         headers: command.headers.clone().map(|text| (text != "none").then_some(text)),
@@ -61,14 +64,17 @@ pub(super) fn edit(command: &EditCommand) -> Result<(), CommandError> {
     let mut refusals = Refusals::default();
     let EditCommand { in_order, out_of_order, .. } = *command;
     let operation = Operation::Edit { dead_id: letter.summary.dead_id, body, in_order, out_of_order };
-    let left_open =
-        command.hands.run_selected(&location, command.taking, &operation, &DeadFilter::default(), |outcome| {
-            match outcome {
-                OperationOutcome::Edited(edited) => report = Some(*edited),
-                OperationOutcome::Refused(refused) => refusals.add(&location, refused),
-                _ => {}
-            }
-        })?;
+    let left_open = command.hands.run_replay(
+        outbox,
+        command.taking,
+        &operation,
+        &DeadFilter::default(),
+        |outcome| match outcome {
+            OperationOutcome::Edited(edited) => report = Some(*edited),
+            OperationOutcome::Refused(refused) => refusals.add(location, refused),
+            _ => {}
+        },
+    )?;
 
     let Some(report) = report else { return refusals.into_edit_result() };
     print(command, report, left_open)?;
@@ -140,10 +146,7 @@ fn print(
         ))?;
     }
     if in_order.is_some_and(|all| all.put_back) {
-        out.line(format_args!(
-            "the waiting events {}",
-            command.hands.would("are released and follow", "would follow")
-        ))?;
+        out.line(format_args!("later events of the same key {}", command.hands.would("follow", "would follow")))?;
     } else if replayed.waits {
         out.line("its key is held: it follows the held events once you resume the key")?;
     }

@@ -156,10 +156,10 @@ fn replay_in_files(
     operation.validate()?;
     selection.check_operation(&operation)?;
 
-    Ok(file_loop::run(selection, &outboxes, |SelectedOutbox { location, .. }| {
-        Ok(command
-            .hands
-            .run(location, command.taking, &operation, |outcome| replays.add(command, location, outcome))?)
+    Ok(file_loop::run(selection, &outboxes, |outbox| {
+        let add_outcome = |outcome| replays.add(command, &outbox.location, outcome);
+        command.hands.run_replay(outbox, command.taking, &operation, &DeadFilter::default(), add_outcome)?;
+        Ok(())
     }))
 }
 
@@ -197,11 +197,9 @@ fn replay_in_order(
         outboxes = chosen_outboxes;
     }
 
-    Ok(file_loop::run(selection, &outboxes, |SelectedOutbox { location, .. }| {
-        let left_open =
-            command.hands.run_selected(location, command.taking, &operation, &letters.filter, |outcome| {
-                replays.add(command, location, outcome);
-            })?;
+    Ok(file_loop::run(selection, &outboxes, |outbox| {
+        let add_outcome = |outcome| replays.add(command, &outbox.location, outcome);
+        let left_open = command.hands.run_replay(outbox, command.taking, &operation, &letters.filter, add_outcome)?;
         replays.left_open += left_open;
         Ok(())
     }))
@@ -309,10 +307,7 @@ fn summarize(
             out.line(format_args!("{n} {replayed} ahead of their keys' pending events; those keys {held} held"))?;
         }
         _ if replays.put_back && !command.in_order => {
-            out.line(format_args!(
-                "the waiting events {}",
-                command.hands.would("are released, and follow", "would follow")
-            ))?;
+            out.line(format_args!("later events of the same key {}", command.hands.would("follow", "would follow")))?;
         }
         n if replays.put_back && command.which.by.topic.is_some() && command.which.by.key.is_none() => {
             let replayed = command.hands.would("replayed", "would be replayed");

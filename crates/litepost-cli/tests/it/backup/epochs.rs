@@ -81,7 +81,7 @@ fn an_idle_epoch_of_a_newer_backup_does_not_make_an_older_one_skip_events() {
 
 #[test]
 fn an_original_and_its_clone_both_continue_if_they_share_only_dead_letters() {
-    let project = recovery::shop("retry = { max_attempts = 1 }");
+    let project = recovery::shop("retry = { max_attempts = 1 }\non_dead = 'continue'");
     target(&project, "INSERT INTO bad VALUES (1)");
     write(&project, &[("a", 1), ("b", 2)]);
     run(&project);
@@ -94,7 +94,12 @@ fn an_original_and_its_clone_both_continue_if_they_share_only_dead_letters() {
     project.good(&["dead", "replay", "--destination", "shop.copy"]);
     run(&project);
     project.good(&["verify", "--remote"]);
-    assert_eq!((applied(&project), uncertain(&project)), ("2 3 1 4".into(), "4".into()));
+    assert_eq!((applied(&project), uncertain(&project)), ("2 3 1".into(), "4".into()));
+
+    // The replay went ahead of 4, and holds it while the clone may have applied that letter.
+    project.good(&["dead", "discard", "--destination", "shop.copy"]);
+    run(&project);
+    assert_eq!(applied(&project), "2 3 1 4");
 }
 
 mod system {

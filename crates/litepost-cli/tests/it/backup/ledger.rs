@@ -117,7 +117,7 @@ fn a_retry_that_version_0_1_1_may_have_forgotten_becomes_a_dead_letter() {
 
 #[test]
 fn a_dead_letter_that_may_have_been_replayed_after_the_backup_needs_a_second_replay() {
-    let project = project_with_old_ledger("retry = { max_attempts = 1 }");
+    let project = project_with_old_ledger("retry = { max_attempts = 1 }\non_dead = 'continue'");
     target(&project, "INSERT INTO bad VALUES (1), (2)");
     write(&project, &[("a", 1), ("b", 2), ("c", 3)]);
     run(&project);

@@ -46,7 +46,7 @@ struct Run {
 impl Run {
     fn new(place: Place, target: Target) -> Self {
         let config = format!(
-            "[app.shop]\ndatabase = 'shop.db'\n[app.shop.db.copy]\ntables = ['stock']\n\
+            "[app.shop]\ndatabase = 'shop.db'\n[app.shop.db.copy]\ntables = ['stock']\non_dead = 'continue'\n\
              retry = {{ first = '1ms', cap = '20ms', max_attempts = 1 }}\n{}",
             target.config()
         );

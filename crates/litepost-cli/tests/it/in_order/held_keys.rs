@@ -1,5 +1,9 @@
 //! Held keys under a replay of the whole destination, a replay that waits, and a rewind. The scenarios run on both stores.
 
+use litepost_relay::stores::OutboxLocation;
+use litepost_store::admin::CommitOrder;
+use litepost_store::operations::NewBody;
+use litepost_store::{StoredValue, clock};
 use litepost_testkit::cli::Project;
 use serde_json::{Value, json};
 
@@ -8,7 +12,7 @@ use super::statement;
 const REPLAY_ALL: &str = "dead replay --in-order --destination shop.copy";
 
 /// An outbox, and a destination that holds keys and rejects the numbers in its table `bad`.
-struct Shop(Project);
+struct Shop(Project, OutboxLocation);
 
 impl Shop {
     fn new(database: &str) -> Self {
@@ -24,7 +28,15 @@ impl Shop {
              CREATE TRIGGER refuse BEFORE INSERT ON applied WHEN new.n IN bad BEGIN SELECT raise(ABORT, 'refused'); END",
         );
         project.good(&["migrate"]);
-        Self(project)
+
+        let location = match database {
+            #[cfg(feature = "postgres")]
+            url if url.starts_with("postgres") => {
+                litepost_relay::stores::PostgresUrl::parse(url, &project.path(".")).unwrap().unwrap().location()
+            }
+            file => OutboxLocation::File(project.path(file)),
+        };
+        Self(project, location)
     }
 
     #[track_caller]
@@ -57,6 +69,15 @@ impl Shop {
         let mut arguments = vec!["enqueue", "--topic", topic, "--type=sql", "--payload", &payload];
         arguments.extend(key.into_iter().flat_map(|key| ["--key", key]));
         self.0.good(&arguments);
+    }
+
+    /// Appends a replay behind the held events of its key, as the plain replay of release 0.1 did.
+    fn append_replay(&self, dead_id: i64, payload: Option<String>) {
+        let admin = self.1.store().admin().unwrap();
+        let tx = admin.begin("replaying", CommitOrder::DurableFirst).unwrap();
+        let body = NewBody { payload: payload.map(StoredValue::Text), headers: None };
+        tx.append_replay(dead_id, &body, clock::wall()).unwrap().unwrap();
+        tx.commit().unwrap();
     }
 
     /// Makes the destination reject `numbers`, and no others.
@@ -173,7 +194,7 @@ mod scenarios {
         shop.enqueue(&[11, 21, 31, 12, 22], &[]);
         shop.deliver();
         shop.enqueue(&[13], &[]);
-        shop.good("dead replay --key 2");
+        shop.append_replay(2, None);
         shop.reject(&[]);
         assert_eq!(shop.replay_hint(), REPLAY_ALL);
 
@@ -229,8 +250,8 @@ mod scenarios {
         shop.deliver();
         shop.reject(&[]);
 
-        assert!(shop.good("dead replay 2").contains("will wait behind a held key"));
-        shop.0.good(&["dead", "edit", "3", "--payload", &statement(19)]);
+        assert!(shop.good("dead replay 2 --out-of-order").contains("will wait behind a paused or held key"));
+        shop.append_replay(3, Some(statement(19)));
         shop.enqueue(&[15], &[]);
         shop.deliver();
 
@@ -264,7 +285,8 @@ mod scenarios {
         shop.good("enqueue --topic b --key 2 --payload 0");
         shop.deliver();
         shop.reject(&[]);
-        shop.good("dead replay --all");
+        shop.append_replay(1, None);
+        shop.append_replay(2, None);
         shop.enqueue(&[22], &[]);
 
         shop.good("rewind shop.copy --to 1 --reapply");

@@ -6,7 +6,6 @@ use serde_json::Value;
 use super::{REPLAY, holding, statement};
 use crate::aside::{outbox, route, settle, write};
 use crate::recovery::{HOLD, applied, run, target};
-use crate::system::moved::move_b;
 
 /// Skips 9 (dead letter 1) and delivers 4. Then 1 (dead letter 2) holds 3, and the destination is repaired.
 fn held_after_skip(settings: &str, keys: [&str; 4]) -> Project {
@@ -52,7 +51,7 @@ fn an_earlier_skipped_event_is_left_out_and_counted() {
 #[test]
 fn a_skipped_event_is_replayed_if_it_is_named() {
     let project = held_key();
-    project.good(&replay_with("2 1"));
+    project.good(&replay_with("2 1 --out-of-order"));
     assert_eq!(deliver(&project), "4 9 1 3");
 }
 
@@ -60,7 +59,8 @@ fn a_skipped_event_is_replayed_if_it_is_named() {
 fn an_edit_takes_a_skipped_event_only_if_it_edits_it() {
     for (dead_id, expected) in [("1", "4 7 1 3"), ("2", "4 7 3")] {
         let project = held_key();
-        let output = project.good(&["dead", "edit", dead_id, "--in-order", "--payload", &statement(7)]);
+        let output =
+            project.good(&["dead", "edit", dead_id, "--in-order", "--out-of-order", "--payload", &statement(7)]);
         assert_eq!(deliver(&project), expected);
         assert_eq!(output.contains("left 1 other dead letter open"), dead_id == "2", "{output}");
     }
@@ -91,7 +91,7 @@ fn a_key_that_is_not_held_honours_the_selection() {
     let project = held_key();
     project.good(&["resume", "shop.copy", "--key", "k"]);
     project.good(&replay_with("2"));
-    assert_eq!(deliver(&project), "4 3 1");
+    assert_eq!(deliver(&project), "4 1 3");
 }
 
 #[test]
@@ -122,7 +122,7 @@ fn a_skipped_event_does_not_take_the_place_of_a_discarded_holding_letter() {
     assert!(!project.good(&["status"]).contains("--in-order"));
     project.bad(1, &REPLAY);
 
-    project.good(&replay_with("--why skipped"));
+    project.good(&replay_with("--why skipped --out-of-order"));
     assert_eq!(deliver(&project), "4 9 3");
 }
 
@@ -147,7 +147,9 @@ fn dead_letters_in_doubt_hold_their_key_together() {
 fn the_hint_of_a_waiting_move_names_the_holding_event() {
     let project = held_key();
     outbox(&project).execute("UPDATE litepost_dead SET id = 'holder' WHERE dead_id = 2", []).unwrap();
-    move_b(&project, HOLD, "copy.db");
+    route(&project, HOLD, &["b"]);
+    let second = "[app.shop.db.second]\ntype = 'sqlite'\ntables = ['a']\nconnection.path = 'copy.db'\n";
+    project.configure(&(project.read("litepost.toml") + second));
 
     let answer = project.litepost(&["run", "--until-idle"]);
     assert!(answer.says("`litepost dead replay holder --in-order --destination shop.copy --key=k`"), "{answer:?}");

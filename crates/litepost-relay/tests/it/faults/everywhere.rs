@@ -172,7 +172,7 @@ async fn fault_11_a_hung_target_delays_no_other_and_every_target_gets_the_table(
 
 async fn fault_12_rows_behind_a_failed_one_are_executed_once(target: &Target) {
     // No key: what is executed twice is there twice.
-    let patient = "retry = { first = \"1ms\", cap = \"1ms\", max_attempts = 5 }";
+    let patient = "retry = { first = \"1ms\", cap = \"1ms\", max_attempts = 5 }\non_dead = 'continue'";
     let mut desk = desk(target, "CREATE TABLE stock (id BIGINT, n BIGINT CHECK (n > 0))", patient);
     for n in 0..50 {
         desk.statement(&(n % 5).to_string(), "INSERT INTO stock VALUES (?, ?)", &[n, if n % 10 == 3 { -1 } else { 1 }]);

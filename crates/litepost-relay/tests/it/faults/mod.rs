@@ -18,7 +18,7 @@ use rusqlite::Connection;
 
 use crate::desk::Desk;
 
-const IMPATIENT: &str = "retry = { first = \"1ms\", cap = \"1ms\", max_attempts = 2 }";
+const IMPATIENT: &str = "retry = { first = \"1ms\", cap = \"1ms\", max_attempts = 2 }\non_dead = 'continue'";
 
 fn desk(table: &str, keys: &str) -> Desk {
     let desk = Desk::new();
@@ -195,7 +195,7 @@ async fn fault_12_rows_behind_a_failed_one_wait_and_are_executed_once() {
     // No key: what is executed twice is there twice.
     let mut desk = desk(
         "CREATE TABLE stock (id INTEGER, n INTEGER CHECK (n > 0))",
-        "retry = { first = \"1ms\", cap = \"1ms\", max_attempts = 5 }",
+        "retry = { first = \"1ms\", cap = \"1ms\", max_attempts = 5 }\non_dead = 'continue'",
     );
     for n in 0..50 {
         desk.statement(&(n % 5).to_string(), "INSERT INTO stock VALUES (?, ?)", &[n, if n % 10 == 3 { -1 } else { 1 }]);

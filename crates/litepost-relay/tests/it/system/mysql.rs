@@ -15,7 +15,7 @@ use rusqlite::Connection;
 use crate::desk::{Desk, only};
 
 const STOCK: &str = "CREATE TABLE stock (id bigint PRIMARY KEY, n bigint CHECK (n > 0))";
-const IMPATIENT: &str = "retry = { first = \"1ms\", cap = \"1ms\", max_attempts = 2 }";
+const IMPATIENT: &str = "retry = { first = \"1ms\", cap = \"1ms\", max_attempts = 2 }\non_dead = 'continue'";
 
 fn rows(server: &MariaDb) -> String {
     server.sql("SELECT coalesce(group_concat(concat(id, '=', n) ORDER BY id SEPARATOR ' '), '') FROM stock")

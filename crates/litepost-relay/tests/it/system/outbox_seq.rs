@@ -11,7 +11,7 @@ use rusqlite::Connection;
 use crate::desk::Desk;
 use crate::targets::Target;
 
-const IMPATIENT: &str = "retry = { first = \"1ms\", cap = \"1ms\", max_attempts = 2 }";
+const IMPATIENT: &str = "retry = { first = \"1ms\", cap = \"1ms\", max_attempts = 2 }\non_dead = 'continue'";
 const TABLES: &str = "tables = [\"stock\"]\ndedupe = \"outbox_seq\"";
 
 /// The destination `copy` of a type, with its keys and its connection.

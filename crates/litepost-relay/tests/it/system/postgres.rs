@@ -35,7 +35,7 @@ async fn statements_arrive_in_order_and_once_and_a_poisoned_one_holds_its_key_al
     let server = Postgres::start();
     stock(&server);
     let mut desk = Desk::new();
-    config(&desk, &server, "retry = { first = \"1ms\", cap = \"1ms\", max_attempts = 2 }");
+    config(&desk, &server, "retry = { first = \"1ms\", cap = \"1ms\", max_attempts = 2 }\non_dead = 'continue'");
     desk.statement("a", "INSERT INTO stock VALUES (?, ?)", &[1, 1]);
     desk.statement("b", "INSERT INTO stock VALUES ($1, $2)", &[2, -1]);
     desk.statement("b", "INSERT INTO stock VALUES (?1, ?2)", &[3, 1]);

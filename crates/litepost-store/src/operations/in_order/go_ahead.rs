@@ -174,7 +174,8 @@ fn go_ahead(
     let (_, decisions) = chunk.lane_states.get(&*tx, request.destination)?;
     let ordered_letters = with_pending_replays(&*tx, selected)?;
 
-    let pending_group = requeue::PendingGroup { blocked_group: &blocked_group, known_seqs, decisions };
+    let fallback_filter = plan.histories.filter.as_ref();
+    let pending_group = requeue::PendingGroup { blocked_group: &blocked_group, known_seqs, decisions, fallback_filter };
     let replays =
         requeue::requeue_group(tx, request, pending_group, &ordered_letters, chunk.appender, &mut chunk.budget)?;
     let moved_ids: HashSet<i64> = selected.pending.iter().filter_map(|event| event.dead_id).collect();

@@ -79,7 +79,7 @@ pub(super) struct KeyHistories {
     destination: String,
     state_name: String,
     pub(super) assignment: LaneAssignment,
-    filter: Option<DestinationFilter>,
+    pub(super) filter: Option<DestinationFilter>,
     /// The positions that are dead letters, ascending.
     letter_seqs: Vec<Seq>,
     /// Newest first.
@@ -99,6 +99,7 @@ impl KeyHistories {
     pub(super) fn read(
         snapshot: &dyn Snapshot,
         destination: &str,
+        filter: Option<DestinationFilter>,
         mut visit: impl FnMut(&DeadSummary, &LaneAssignment),
     ) -> Result<Self, StoreError> {
         let assignment = snapshot.split(destination)?;
@@ -126,7 +127,7 @@ impl KeyHistories {
             destination: destination.to_owned(),
             state_name: snapshot.state_name(destination)?,
             assignment,
-            filter: snapshot.routing(destination, /* lane */ 0)?,
+            filter,
             letter_seqs,
             replayed_letters,
             original_seqs,

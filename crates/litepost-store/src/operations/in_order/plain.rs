@@ -155,7 +155,10 @@ impl Operator {
             let mut plans = Vec::new();
             for destination in cursors::destinations(snapshot)? {
                 if !selected_ids.is_empty() && only_destination.is_none_or(|name| name == destination) {
-                    plans.push(ReplayPlan::read(snapshot, &destination, &mut selected_ids, out_of_order)?);
+                    let configured_filter =
+                        self.configured_filters.iter().find(|filter| filter.destination == destination);
+                    let filter = snapshot.routing(&destination, /* lane */ 0)?.or_else(|| configured_filter.cloned());
+                    plans.push(ReplayPlan::read(snapshot, &destination, filter, &mut selected_ids, out_of_order)?);
                 }
             }
 

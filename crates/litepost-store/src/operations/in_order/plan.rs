@@ -16,6 +16,7 @@ use super::holds::{find_open_holders, is_unscheduled};
 use super::key_history::{KeyHistories, KeyProgress, LaneStates, event_hashes};
 use crate::StoreError;
 use crate::dead::DeadSummary;
+use crate::lanes::DestinationFilter;
 use crate::operations::cursors;
 use crate::snapshot::Snapshot;
 
@@ -103,12 +104,13 @@ impl ReplayPlan {
     pub(super) fn read(
         snapshot: &dyn Snapshot,
         destination: &str,
+        filter: Option<DestinationFilter>,
         selected_ids: &mut HashSet<i64>,
         out_of_order: bool,
     ) -> Result<Self, StoreError> {
         let group_hasher = RandomState::new();
         let mut letters = Vec::new();
-        let histories = KeyHistories::read(snapshot, destination, |letter, assignment| {
+        let histories = KeyHistories::read(snapshot, destination, filter, |letter, assignment| {
             if selected_ids.remove(&letter.dead_id) && is_unresolved(letter) {
                 let is_ordered =
                     letter.key.is_some() && assignment.ordering != Ordering::None && !is_unique_job(letter);

@@ -13,6 +13,7 @@ use super::{InOrderReplayRequest, append_replays, scope_of};
 use crate::StoreError;
 use crate::admin::{BlockedGroupInLane, KeyFilter};
 use crate::dead::DeadSummary;
+use crate::lanes::DestinationFilter;
 use crate::operations::chunks::TransactionBudget;
 use crate::operations::operator::OperationTx;
 use crate::operations::replay::{ReplayAppender, read_unresolved_letter};
@@ -39,6 +40,8 @@ pub(super) struct PendingGroup<'a> {
     /// Its pending positions, if the caller has searched the log already.
     pub(super) known_seqs: Option<Vec<Seq>>,
     pub(super) decisions: &'a OperatorDecisions,
+    /// Used if the lane has recorded no filter.
+    pub(super) fallback_filter: Option<&'a DestinationFilter>,
 }
 
 /// Appends the replays of `letters` to the log, then copies of the group's pending events, and ends any hold. The replay
@@ -153,7 +156,7 @@ fn replace_with_copy(
 fn list_held_events(
     snapshot: &dyn Snapshot,
     destination: &str,
-    PendingGroup { blocked_group, known_seqs, decisions }: PendingGroup<'_>,
+    PendingGroup { blocked_group, known_seqs, decisions, fallback_filter }: PendingGroup<'_>,
     max_events: usize,
 ) -> Result<Option<Vec<HeldEvent>>, StoreError> {
     let BlockedGroupInLane { lane, line: group, row } = blocked_group;
@@ -162,7 +165,7 @@ fn list_held_events(
     }
 
     let assignment = snapshot.split(destination)?;
-    let routing_filter = snapshot.routing(destination, *lane)?;
+    let routing_filter = snapshot.routing(destination, *lane)?.or_else(|| fallback_filter.cloned());
     let cursor = cursors::read_lane(snapshot, destination, *lane)?;
     let settled_seqs = &decisions.buried;
     let replaced_seqs = &decisions.replayed;

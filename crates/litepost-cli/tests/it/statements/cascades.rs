@@ -1,0 +1,42 @@
+//! A SQLite destination whose foreign keys cascade needs `connection.foreign_keys`.
+
+use super::*;
+
+fn shop_with_lines(action: &str) -> Project {
+    let project = shop("");
+    project.execute(
+        "copy.db",
+        &format!(
+            "CREATE TABLE lines (order_id REFERENCES orders ON DELETE {action});
+             INSERT INTO orders VALUES (1); INSERT INTO lines VALUES (1)"
+        ),
+    );
+    enqueue(&project, "orders", None, "DELETE FROM orders WHERE id = 1");
+    set_balances(&project, &[(1, 10)]);
+    project
+}
+
+fn orders_and_lines(project: &Project) -> Vec<i64> {
+    project.column("copy.db", "SELECT count(*) FROM orders UNION ALL SELECT count(order_id) FROM lines")
+}
+
+#[test]
+fn the_parent_waits_for_the_setting_and_other_tables_go_on() {
+    for (action, value, lines) in [("CASCADE", true, 0), ("SET NULL", true, 0), ("CASCADE", false, 1)] {
+        let project = shop_with_lines(action);
+        let check = project.litepost(&["check", "--connect"]);
+        assert!(check.code == 1 && check.says("connection.foreign_keys"), "{check:?}");
+        assert_eq!((deliver(&project), orders_and_lines(&project)), ((1, vec![10, 0]), vec![1, 1]));
+        assert!(project.litepost(&["status"]).says("set connection.foreign_keys = true"));
+
+        project.configure(&format!("{}connection.foreign_keys = {value}\n", project.read("litepost.toml")));
+        project.good(&["retry", "shop.copy"]);
+        assert_eq!((deliver(&project).0, orders_and_lines(&project)), (0, vec![0, lines]));
+    }
+}
+
+#[test]
+fn a_foreign_key_that_changes_nothing_needs_no_setting() {
+    let project = shop_with_lines("NO ACTION");
+    assert_eq!((deliver(&project).0, orders_and_lines(&project)), (0, vec![0, 1]));
+}

@@ -1,0 +1,98 @@
+//! A plain replay goes ahead of its key's waiting events, and never overwrites a later one unasked.
+
+use super::holds::held;
+use super::*;
+
+fn a_replay_goes_ahead_and_releases_the_key(project: Project) {
+    let project = held(project);
+    set_balances(&project, &[(1, 12)]);
+
+    project.good(&["dead", "replay", "--all"]);
+    assert_eq!(deliver(&project), (0, vec![12, 20]));
+}
+
+/// Dead letter 1 is overtaken by an event that is pruned since. Dead letter 2 is the last event of its key.
+fn overtaken(project: Project) -> Project {
+    refuse(&project, &[10, 20]);
+    set_balances(&project, &[(1, 10), (1, 11), (2, 20)]);
+    deliver(&project);
+    project.good(&["resume", "shop.copy", "--key", "1"]);
+    assert_eq!(deliver(&project), (0, vec![11, 0]));
+
+    project.good(&["prune"]);
+    refuse(&project, &[]);
+    project
+}
+
+fn an_overtaken_letter_stays_open_until_the_hint_is_pasted(project: Project) {
+    let project = overtaken(project);
+    assert!(project.litepost(&["dead", "replay", "--all", "--dry-run"]).says("dead letter 1 (key 1) stays open"));
+
+    let answer = project.litepost(&["dead", "replay", "--all"]);
+    assert_eq!(answer.code, 1, "{answer:?}");
+    assert_eq!(deliver(&project), (0, vec![11, 20]));
+
+    paste(&project, &answer.stderr, "--out-of-order");
+    assert_eq!(deliver(&project), (0, vec![10, 20]));
+}
+
+#[test]
+fn in_sqlite() {
+    a_replay_goes_ahead_and_releases_the_key(shop(""));
+    an_overtaken_letter_stays_open_until_the_hint_is_pasted(shop("retain = '0s'"));
+}
+
+#[test]
+fn a_replay_goes_ahead_of_pending_events_that_nothing_holds() {
+    let project = shop("on_dead = 'continue'");
+    refuse(&project, &[10]);
+    set_balances(&project, &[(1, 10)]);
+    deliver(&project);
+    refuse(&project, &[]);
+    set_balances(&project, &[(1, 11), (2, 20)]);
+
+    project.good(&["dead", "replay", "1"]);
+    assert_eq!(deliver(&project), (0, vec![11, 20]));
+}
+
+#[test]
+fn an_edit_follows_the_same_rule() {
+    let project = overtaken(shop(""));
+    let edit = ["dead", "edit", "1", "--payload", r#"{"sql": "UPDATE wallets SET balance = 5 WHERE id = 1"}"#];
+    assert!(project.bad(1, &edit).contains("--out-of-order"));
+
+    project.good(&[&edit[..], &["--out-of-order"]].concat());
+    assert_eq!(deliver(&project), (0, vec![5, 0]));
+}
+
+#[test]
+fn the_api_follows_the_same_rule() {
+    let project = overtaken(shop(""));
+    let mut relay = project.relay();
+
+    let (status, answer) = relay.request("POST", "/api/dead/replay", r#"{"all": true}"#);
+    let answer: serde_json::Value = serde_json::from_str(&answer).unwrap();
+    let refusal = &answer["refused"][0];
+    assert_eq!(json!([status, refusal["dead_id"], refusal["reason"]]), json!([409, 1, "overtaken"]), "{answer}");
+    relay.until("the other one is replayed", |_| balances(&project) == [11, 20]);
+
+    assert_eq!(relay.request("POST", "/api/dead/replay", r#"{"ids": [1], "out_of_order": true}"#).0, 200);
+    relay.until("it is replayed", |_| balances(&project) == [10, 20]);
+}
+
+#[cfg(feature = "postgres")]
+mod system {
+    use litepost_testkit::servers::Postgres;
+
+    use super::*;
+
+    #[test]
+    fn in_postgres() {
+        let scenarios =
+            [a_replay_goes_ahead_and_releases_the_key, an_overtaken_letter_stays_open_until_the_hint_is_pasted];
+        for scenario in scenarios {
+            let server = Postgres::start_with(&["fsync=off"]);
+            scenario(shop_with(&format!("database = '{}'", server.url()), "max_attempts = 1\nretain = '0s'"));
+        }
+    }
+}
