@@ -28,7 +28,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
-use litepost_core::{DeliveryStop, Lane, Millis, Pipeline, PipelineConfig};
+use litepost_core::{DeliveryStop, Lane, Millis, PipelineConfig};
 use litepost_store::lanes::{Lease, LeaseClaim};
 use litepost_store::routing::ConfiguredDestination;
 use tokio::sync::{Mutex, broadcast, watch};
@@ -396,18 +396,7 @@ impl LaneTask {
             loaded.doubt_until = standing.head;
         }
         let acked = loaded.acked;
-        let mut pipeline = Pipeline::new(self.config.clone(), loaded, clock::now());
-        pipeline.leave_distant(standing.schedule_horizon, standing.has_unloaded_scheduled_events);
-        if self.has_max_pending {
-            pipeline.keep_backlogs_in_window();
-        }
-        if self.settings.is_keyed {
-            pipeline.order_only_keyed();
-        }
-        pipeline.watch_dead_keys(std::mem::take(&mut standing.dead_keys), standing.head);
-        if let Some(named_tables) = &self.settings.named_tables {
-            pipeline.wait_for_named_tables(Arc::clone(named_tables), clock::now());
-        }
+        let mut pipeline = self.create_pipeline(loaded, &mut standing);
         if standing.is_healthy {
             notices.note_stored_as_healthy();
         }

@@ -111,7 +111,7 @@ impl TortureInstallation {
         let url = self.server.as_ref().map(|outbox| Json::from(outbox.url()).to_string());
         let database = url.as_deref().unwrap_or("'outbox.db'");
         let mut text = format!(
-            "[app.torture]\ndatabase = {database}\nlease = '{LEASE_MS}ms'\n\
+            "[app.torture]\ndatabase = {database}\nlease = '{LEASE_MS}ms'\non_dead = 'continue'\n\
              retry = {{ first = '1ms', cap = '50ms', max_attempts = 1 }}\n\
              [app.torture.sink.file]\ntype = 'file'\nconnection = {{ path = 'events.jsonl' }}\n\
              [app.torture.db.sqlite]\ntype = 'sqlite'\ntables = ['posted']\nlanes = 2\nconnection = {{ path = 'target.db' }}\n"

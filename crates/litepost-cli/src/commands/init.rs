@@ -255,11 +255,10 @@ fn configuration(answers: &InitAnswers) -> String {
     };
 
     let topics = format!("topics = [{}]", topics.join(", "));
-    let [admin, listen, retain, start, batch_size, topics, ordering] = align_comments([
+    let [admin, listen, retain, batch_size, topics, ordering] = align_comments([
         ("# [admin]", "dashboard, API, /metrics, /live and /ready"),
         ("# listen = \"127.0.0.1:8765\"", "another address needs token = \"${LITEPOST_ADMIN_TOKEN}\""),
         ("retain = \"7d\"", "keeps delivered events, so that you can see or deliver them again"),
-        ("start = \"continue\"", "a topic that moves to another sink repeats no finished event"),
         ("# batch_size = 500", "maximum events per batch"),
         (&topics, "names, or patterns with *"),
         ("ordering = \"keyed\"", "only events with the same key wait for each other"),
@@ -277,7 +276,6 @@ fn configuration(answers: &InitAnswers) -> String {
          {key} = {place}\n\
          \n\
          {retain}\n\
-         {start}\n\
          {batch_size}\n\
          \n\
          [app.{app}.sink.{name}]\n\

@@ -24,7 +24,7 @@ const RESUME: &str = "\
 Examples:
   litepost resume shop.webhook
   litepost resume shop.webhook --topic orders
-  litepost resume shop.warehouse --key order-501     also a key that a dead letter holds (on_dead = \"hold\")";
+  litepost resume shop.warehouse --key order-501     also a key that a dead letter holds";
 
 /// Stop delivering to a destination, or a topic or key of it.
 #[derive(Debug, Args)]

@@ -62,6 +62,24 @@ impl InitialLaneState {
 }
 
 impl LaneTask {
+    /// Creates the pipeline of a lease, with the destination's settings.
+    pub(super) fn create_pipeline(&self, lane_state: LaneState, initial_state: &mut InitialLaneState) -> Pipeline {
+        let mut pipeline = Pipeline::new(self.config.clone(), lane_state, clock::now());
+        pipeline.leave_distant(initial_state.schedule_horizon, initial_state.has_unloaded_scheduled_events);
+        pipeline.watch_dead_keys(std::mem::take(&mut initial_state.dead_keys), initial_state.head);
+
+        if self.has_max_pending {
+            pipeline.keep_backlogs_in_window();
+        }
+        if self.settings.is_keyed {
+            pipeline.order_only_keyed();
+        }
+        if let Some(named_tables) = &self.settings.named_tables {
+            pipeline.wait_for_named_tables(Arc::clone(named_tables), clock::now());
+        }
+        pipeline
+    }
+
     /// Loads the lane's stored state, and syncs the outbox if necessary. Fails if the log ends before the cursor.
     pub(crate) async fn load_initial_state(
         &self,

@@ -90,11 +90,16 @@ fn describe(refusals: &[RefusedReplay]) -> String {
 }
 
 fn replay_hint(refusals: &[RefusedReplay], selection: &str) -> String {
+    let is_held = |refusal: &&RefusedReplay| matches!(refusal.reason, ReplayRefusal::HeldByAnother { .. });
+    let misplaced_ids: BTreeSet<i64> = refusals.iter().filter(|one| !is_held(one)).map(|one| one.dead_id).collect();
+
     let mut ids_with_holders = BTreeSet::new();
-    let mut out_of_order_ids = BTreeSet::new();
+    let mut out_of_order_ids = misplaced_ids.clone();
     for refusal in refusals {
         match refusal.reason {
-            ReplayRefusal::HeldByAnother { holding_id } => ids_with_holders.extend([refusal.dead_id, holding_id]),
+            ReplayRefusal::HeldByAnother { holding_id } if !misplaced_ids.contains(&holding_id) => {
+                ids_with_holders.extend([refusal.dead_id, holding_id]);
+            }
             _ => out_of_order_ids.extend([refusal.dead_id]),
         }
     }
@@ -109,10 +114,11 @@ fn replay_hint(refusals: &[RefusedReplay], selection: &str) -> String {
     }
     if !out_of_order_ids.is_empty() {
         let is_listed = out_of_order_ids.len() <= IDS_MAX || selection.is_empty();
-        let letters = if is_listed { list(&out_of_order_ids) } else { selection.to_owned() };
+        let [replayed, discarded] =
+            [&out_of_order_ids, &misplaced_ids].map(|ids| if is_listed { list(ids) } else { selection.to_owned() });
         steps.push(format!(
-            "if an older event may overwrite newer data, run `litepost dead replay {letters} --out-of-order`; if it is outdated, \
-             run `litepost dead discard {letters}`"
+            "if an older event may overwrite newer data, run `litepost dead replay {replayed} --out-of-order`; if it is outdated, \
+             run `litepost dead discard {discarded}`"
         ));
     }
     steps.join("; ")

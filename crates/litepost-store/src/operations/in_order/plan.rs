@@ -48,7 +48,7 @@ pub enum ReplayRefusal {
     #[error("too many later events are pending to put it ahead of them")]
     TooManyPending,
     /// It would wait behind that hold.
-    #[error("dead letter {holding_id} holds the later events, and is not selected")]
+    #[error("dead letter {holding_id} holds the later events, and is not replayed")]
     HeldByAnother {
         /// The dead letter that holds its key or topic.
         holding_id: i64,
