@@ -138,6 +138,15 @@ def contents(db: sqlite3.Connection) -> dict[str, list[Any]]:
     return {table: sorted(db.execute(f"SELECT id, host, v, n, state, at FROM {table}"), key=repr) for table in TABLES}
 
 
+def is_applied(folder: Path, sql: str, args: list[Any]) -> bool:
+    """What an operator finds who looks at the row of an increment, or of an ``INSERT … SELECT``."""
+    table = next(table for table in TABLES if f"*/ {table}" in sql)
+    with contextlib.closing(connect(folder)) as remote:
+        row_id = args[-1] if sql.startswith("UPDATE") else args[0]
+        counters = [counter for (counter,) in remote.execute(f"SELECT n FROM {table} WHERE id = ?", [row_id])]
+    return any(counter >> (tag_of(sql) or 0) & 1 for counter in counters) if INCREMENT.search(sql) else bool(counters)
+
+
 def generate(seed: int) -> History:
     """Each host has rows of its own, so that the result does not depend on how the hosts interleave."""
     chance = random.Random(seed)
@@ -298,10 +307,8 @@ class BadLinkWriter(Writer):
             raise ConnectionRefusedError("connection refused")
 
         is_write = not stmts[0][0].startswith("SELECT")
-        if is_write and self._running.exists():
-            earlier_call = json.loads(self._running.read_text())
-            self._running.unlink()
-            self._execute_unanswered(earlier_call)
+        if is_write:
+            self.finish_running_call()
 
         if not fault:
             return await super().write_batch(stmts)
@@ -313,6 +320,12 @@ class BadLinkWriter(Writer):
         elif is_write:
             self._running.write_text(json.dumps(stmts))
         raise ReadTimeout
+
+    def finish_running_call(self) -> None:
+        if self._running.exists():
+            earlier_call = json.loads(self._running.read_text())
+            self._running.unlink()
+            self._execute_unanswered(earlier_call)
 
     def _execute_unanswered(self, stmts: list[tuple[str, list[Any]]]) -> None:
         self._unanswered = self._folder / f"unanswered-{uuid.uuid4()}"

@@ -197,7 +197,7 @@ def test_names_of_sqloutbox():
 
     for name in ("OutboxConfig", "TargetConfig", "NamespaceHealth"):
         theirs, ours = getattr(peer, name).__dataclass_fields__, getattr(sqloutbox, name).__dataclass_fields__
-        assert list(theirs) == [field for field in ours if field != "drop_on_error"]
+        assert list(theirs) == [field for field in ours if field not in ("drop_on_error", "resend_in_doubt")]
         assert {
             f: theirs[f].default for f in theirs if isinstance(theirs[f].default, (int, tuple, type(None)))
         }.items() <= {f: ours[f].default for f in ours}.items()

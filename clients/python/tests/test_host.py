@@ -73,7 +73,8 @@ class Spoken:
             {"id": id_, "seq": seq, "topic": "t", "type": "sql", "payload": json.loads(encode_statement(sql, args))}
             for seq, (id_, (sql, args)) in enumerate(zip(names, statements, strict=True), 1)
         ]
-        answer = self.say({"batch": self.number, "parts": [["origin", len(events)]], "events": events})
+        batch = {"batch": self.number, "parts": [["origin", len(events)]], "details": [{"ordering": "none"}]}
+        answer = self.say({**batch, "events": events})
         assert answer["batch"] == self.number
         return answer
 

@@ -139,18 +139,18 @@ def test_an_outage_does_not_pass_for_a_writer_that_raises(tmp_path, db):
     writer = Writer(db)
     writer.before = refuse_twice
     assert deliver(tmp_path, writer, [(ADD, [1, 1])] * 5, attempts=2) == [OK] * 5
-    assert sent(writer) == [1, 5]
+    assert sent(writer) == [5]
 
 
-def test_a_lost_answer_repeats_the_increments_of_its_call_and_no_numbered_insert(tmp_path, db, caplog):
+def test_a_kill_leaves_the_increments_of_its_call_in_doubt_and_no_numbered_insert(tmp_path, db):
     writer, batch = Writer(db), [(KEYED, [1, 0]), (ADD, [1, 1]), (ADD, [2, 1]), 9]
     writer.after = lambda _: writer.column() and kill()
     with pytest.raises(Killed):
         deliver(tmp_path, writer, batch)
     writer.after = lambda _: None
-    assert deliver(tmp_path, writer, batch) == [OK] * 4
-    assert writer.column() == [6, 9]
-    assert "may be applied twice" in caplog.text
+    assert kinds(deliver(tmp_path, writer, batch)) == ["ok", "dead", "dead", "deferred"]
+    assert deliver(tmp_path, writer, batch[3:], first=4) == [OK]
+    assert writer.column() == [3, 9]
 
 
 def test_a_refused_connection_does_not_end_batching(tmp_path, db):

@@ -6,6 +6,7 @@ import pytest
 
 from litepost._writer.effect import effect_of
 from test_writer import ASSIGN, DELETE, INSERT, OK, Transactional, Writer, deliver, kill_after, kinds, offline
+from test_writer_doubts import INCREMENTS, Stopping, losing_an_answer
 
 
 @pytest.mark.parametrize("server", ["postgres", "postgres in a transaction", "mariadb"])
@@ -46,3 +47,22 @@ def test_other_dialects_take_the_test_statements(tmp_path, request, server):
         assert writer.column() == [7, 8, 1, 2]
         for sql in (INSERT, ASSIGN, DELETE):
             assert writer.execute(effect_of(sql).probe)["rows_affected"] == 0
+
+
+@pytest.mark.parametrize("server", ["postgres", "mariadb"])
+@pytest.mark.parametrize("executed", [0, None], ids=["not executed", "executed"])
+@pytest.mark.usefixtures("pauses")
+def test_the_marker_settles_a_call_in_other_dialects(tmp_path, request, server, executed):
+    if server == "mariadb":
+        db = pymysql.connect(host="127.0.0.1", port=request.getfixturevalue("mariadb"), user="root", autocommit=True)
+        setup = ["CREATE DATABASE IF NOT EXISTS markers", "USE markers", "DROP TABLE IF EXISTS t"]
+    else:
+        db, setup = psycopg.connect(request.getfixturevalue("empty_postgres"), autocommit=True), []
+    with db:
+        writer = Stopping(db)
+        writer.mark, writer.returns_rows = "%s", False
+        for sql in [*setup, "CREATE TABLE t (id INTEGER, v INTEGER)", "INSERT INTO t VALUES (1, 0), (2, 0)"]:
+            writer.execute(sql)
+
+        link = losing_an_answer(writer, executed=executed)
+        assert (deliver(tmp_path, link, INCREMENTS, attempts=2), writer.column()) == ([OK] * 2, [1, 10])

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import json
 import os
 import random
@@ -105,7 +106,10 @@ def sqloutbox_ends_in_order(history: History, folder: Path) -> bool:
 
 
 class RelayModel:
-    """Offers each table's pending events to the host, and settles those before the first that has to be retried."""
+    """Offers each table's pending events to the host, and settles those before the first that has to be retried.
+
+    When statements in doubt hold a table, an operator looks at their rows, and replays those that were not applied.
+    """
 
     def __init__(self, history: History, folder: Path, host: int) -> None:
         self.history, self.folder, self.db_dir = history, folder, folder / f"q{host}"
@@ -120,10 +124,13 @@ class RelayModel:
         for table in TABLES:
             with contextlib.closing(sqlite3.connect(self.db_dir / f"{table}.db")) as outbox:
                 outbox.executescript(
-                    "PRAGMA synchronous = OFF; CREATE TABLE litepost_audit (at, action, destination, detail)"
+                    "PRAGMA synchronous = OFF; CREATE TABLE litepost_audit (at, action, destination, detail); "
+                    "CREATE TABLE litepost_dead (destination, seq, replayed_at, replayed_as)"
                 )
         self.parts: dict[str, list[dict[str, Any]]] = {}
         self.attempts: Counter[str] = Counter()
+        self.doubts: dict[str, list[dict[str, Any]]] = {table: [] for table in TABLES}
+        self.replay_seqs = itertools.count(1000)
         self.batches, self.is_probe, self.is_interrupted = 0, False, False
 
     async def receive(self) -> bytes:
@@ -144,6 +151,13 @@ class RelayModel:
         for table, events in self.parts.items():
             own = [next(outcomes) for _ in events]
             for event, outcome in zip(events, own, strict=True):
+                if outcome.get("code") == "may_be_applied":
+                    self.doubts[table].append(self.pending[table].pop(0))
+                    if outcome.get("retry_after_ms") == 0:
+                        continue
+                    self.resolve_doubts(table)
+                    break
+
                 self.attempts[event["id"]] += "rejected" in outcome
                 if outcome.get("permanent") or self.attempts[event["id"]] > 3:
                     self.check_dead_letter(event["payload"]["sql"], outcome)
@@ -151,6 +165,15 @@ class RelayModel:
                     break
                 del self.pending[table][0]
             self.is_interrupted |= any("unavailable" in outcome for outcome in own)
+
+    def resolve_doubts(self, table: str) -> None:
+        assert self.history.loses_answers, f"a statement is in doubt without a lost answer\n{self.history}"
+        with contextlib.suppress(Killed, ConnectionError):
+            BadLinkWriter(self.folder, self.host).finish_running_call()
+
+        missing = [event for event in self.doubts[table] if not histories.is_applied(self.folder, **event["payload"])]
+        self.pending[table][:0] = [{**event, "seq": next(self.replay_seqs)} for event in missing]
+        self.doubts[table].clear()
 
     def check_dead_letter(self, sql: str, outcome: dict[str, Any]) -> None:
         # After such a writer has raised, nothing shows whose row an unnumbered INSERT meets.
@@ -165,7 +188,9 @@ class RelayModel:
         with contextlib.suppress(Killed):
             asyncio.run(WriterServer(BadLinkWriter(self.folder, self.host)).converse(hello, self.receive, self.send))
         self.is_probe = True
-        return not any(self.pending.values())
+        is_done = not any(self.pending.values())
+        assert not (is_done and any(self.doubts.values())), f"a statement in doubt holds nothing\n{self.history}"
+        return is_done
 
 
 def through_the_host(history: History, folder: Path) -> Path:
@@ -176,15 +201,17 @@ def through_the_host(history: History, folder: Path) -> Path:
     return folder
 
 
-@pytest.mark.parametrize(("generate", "count"), [(histories.generate, 100), (histories.generate_on_bad_link, 1)])
+@pytest.mark.parametrize(("generate", "count"), [(histories.generate, 100), (histories.generate_on_bad_link, 20)])
 @pytest.mark.usefixtures("pauses")
-def test_the_host_ends_in_order_unless_an_answer_is_lost(
+def test_the_host_ends_in_order_except_for_a_repeated_plain_insert(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, generate: Any, count: int
 ) -> None:
     for history in map(generate, seeds(count)):
         caplog.clear()
         with tempfile.TemporaryDirectory(dir=tmp_path) as folder:
-            if not is_in_order(history, through_the_host(history, Path(folder, "litepost"))):
+            remote = through_the_host(history, Path(folder, "litepost"))
+            assert contents(remote) | {"log": []} == history.expected | {"log": []}, str(history)
+            if not is_in_order(history, remote):
                 assert "may be applied twice" in caplog.text, f"a repeat is not reported\n{history}"
 
 
@@ -197,11 +224,12 @@ def through_daemons(history: History, folder: Path, library: Any, command: list[
     """All hosts run at once, and are started again when they are killed."""
     history.prepare(folder)
     retry = "" if library is sqloutbox else "retry = { first = '20ms', cap = '50ms', max_attempts = 6 }"
+    resend = "" if library is sqloutbox else "resend_in_doubt = true"
     kills = "relay too" if library is compat and history.seed % 2 else "writer"
     for host in history.pushes:
         history.push(library, host, folder / f"q{host}")
         (folder / f"{host}.toml").write_text(
-            f"[app.a]\ndb_dir = 'q{host}'\nflush_interval = 0.01\ntable_flush_threshold = 1\n{retry}\n"
+            f"[app.a]\ndb_dir = 'q{host}'\nflush_interval = 0.01\ntable_flush_threshold = 1\n{retry}\n{resend}\n"
             f"batch_size = {history.batch_size}\n[app.a.db.r]\nwriter_class = 'histories:BadLinkWriter'\n"
             f"tables = {list(TABLES)}\ninject_outbox_seq = {str(history.inject).lower()}\n"
             f"connection = {{ folder = '.', host = '{host}', kills = '{kills}' }}\n"

@@ -38,13 +38,13 @@ def serve(writer: Writer, items: list[Item], *, leases: int = 1, ordering: str =
         for seq, (key, sql, args) in enumerate(items, 1)
     ]
     batches = ({"batch": n, "parts": [[f"origin/1/{n}", len(events)]], "events": events} for n in range(1, leases + 1))
-    lines = (json.dumps(batch).encode() + b"\n" for batch in batches)
+    lines = (json.dumps({**batch, "details": [{"ordering": ordering}]}).encode() + b"\n" for batch in batches)
     answers: list[Any] = []
 
     async def receive() -> bytes:
         return next(lines, b"")
 
-    hello = {"destination": "a.r", "options": {"layout": {"ordering": ordering}}}
+    hello = {"destination": "a.r", "options": {}}
     asyncio.run(WriterServer(writer).converse(hello, receive, answers.append))
     return [answer["outcomes"] for answer in answers[1:]]
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import json
 import sqlite3
 from pathlib import Path
 from typing import Any
@@ -14,6 +15,8 @@ import litepost
 import servers
 from litepost import compat
 from litepost.compat.cli import TursoWriter
+from test_writer import ADD, OK, deliver, kinds
+from test_writer_doubts import INCREMENTS
 from test_writer_relay import INSERT, Site, dead_letters
 from waiting import until
 
@@ -74,3 +77,39 @@ def test_an_order_waits_for_its_rejected_line(tmp_path: Path, path: Path, progra
             until(lambda: rows("SELECT (SELECT count(*) FROM lines), (SELECT count(*) FROM orders)") == [[3, 3]])
 
         assert rows("SELECT id, total FROM orders ORDER BY id") == [[1, 10], [2, 20], [3, 30]]
+
+
+@pytest.mark.usefixtures("pauses")
+def test_no_lost_answer_of_the_shipped_writer_needs_a_person(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    post = TursoWriter._post
+    faults: list[str] = []
+    late_requests: list[Any] = []
+
+    def lose_answer(writer: TursoWriter, requests: Any) -> Any:
+        if "v + " not in json.dumps(requests):
+            return post(writer, requests)
+
+        if late_requests:
+            post(writer, late_requests.pop())
+        fault = faults.pop() if faults else None
+        if fault == "late":
+            late_requests.append(requests)
+        elif (results := post(writer, requests)) and not fault:
+            return results
+        raise TimeoutError
+
+    with servers.tursodb() as url:
+        writer = TursoWriter(url, "")
+        setup = ["CREATE TABLE t (id INTEGER PRIMARY KEY, v NOT NULL)", "INSERT INTO t VALUES (1, 0), (2, 0)"]
+        asyncio.run(writer.write_batch([(sql, []) for sql in setup]))
+        monkeypatch.setattr(TursoWriter, "_post", lose_answer)
+
+        # In every second call, the last statement fails.
+        for turn, fault in enumerate(["late", "executed"]):
+            faults.append(fault)
+            assert deliver(tmp_path, writer, INCREMENTS, first=10 * turn + 1, attempts=2) == [OK] * 2
+            faults.append(fault)
+            outcomes = deliver(tmp_path, writer, [*INCREMENTS, (ADD, [None, 1])], first=10 * turn + 5, attempts=2)
+            assert kinds(outcomes) == ["ok", "ok", "rejected"]
+
+        assert asyncio.run(writer.write_batch([("SELECT v FROM t ORDER BY id", [])]))[0]["rows"] == [[4], [40]]

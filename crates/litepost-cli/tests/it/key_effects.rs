@@ -69,6 +69,7 @@ fn check_warns_of_keys_that_no_destination_uses() {
         [DATABASE, "backoff_cap_minutes = 8", REPLICA, "", "backoff_cap_minutes has no effect"],
         [DATABASE, "changes_format = 'debezium'", FILE, "", "changes_format has no effect"],
         [DATABASE, "snapshot_after_gap = true", FILE, "", "snapshot_after_gap has no effect"],
+        [DATABASE, "", SQLITE, "tables = ['t']; resend_in_doubt = true", "db.d.resend_in_doubt has no effect"],
         [DATABASE, "", SQLITE, two_tables, "db.d.tables[1].dedupe has no effect"],
         [DATABASE, "", SQLITE, "tables = [{ name = 't', auto_schema = false }]", "db.d.tables[0].auto_schema has no"],
         [DATABASE, "", SQLITE, "tables = ['t']; start = 'continue'", "db.d.start means \"earliest\""],

@@ -309,7 +309,14 @@ fn options(app: &AppSpec, target: &TargetSpec) -> toml::Table {
 }
 
 pub(super) fn table_options(app: &AppSpec, target: &TargetSpec, table: &str, own: &DeliveryKeys) -> toml::Table {
-    words(&[own, &target.level.delivery, &app.level.delivery], Some(table))
+    let levels = [own, &target.level.delivery, &app.level.delivery];
+    let mut options = words(&levels, Some(table));
+
+    let resend_in_doubt = levels.iter().find_map(|keys| keys.resend_in_doubt.as_ref());
+    if let Some(setting) = resend_in_doubt.filter(|_| target.writer_class.is_some()) {
+        options.insert("resend_in_doubt".into(), setting.value.into());
+    }
+    options
 }
 
 fn words(levels: &[&DeliveryKeys], table: Option<&str>) -> toml::Table {

@@ -9,7 +9,7 @@ use super::keys::{DeliveryKeys, KeyScope, RetryKeys};
 use super::{Config, LoadPurpose, VariableSources, connection, reader, spec};
 
 /// Each key with two values that mean different things.
-pub(super) const DELIVERY: [(&str, &str, &str); 29] = [
+pub(super) const DELIVERY: [(&str, &str, &str); 30] = [
     ("ordering", "'strict'", "'none'"),
     ("lanes", "2", "3"),
     ("priority", "['one']", "['two', 'x.*']"),
@@ -38,6 +38,7 @@ pub(super) const DELIVERY: [(&str, &str, &str); 29] = [
     ("dedupe", "'none'", "'ledger'"),
     ("auto_schema", "false", "true"),
     ("inject_outbox_seq", "['one']", "false"),
+    ("resend_in_doubt", "true", "false"),
     ("retry", "{ first = '1s' }", "{ first = '2s' }"),
 ];
 
@@ -121,8 +122,9 @@ fn every_key_at_every_level() {
         let lines = || [format!("{key} = {near}"), format!("{key} = {far}")];
         match scope {
             KeyScope::Statements => {
+                let kind = if key == "resend_in_doubt" { CLASS } else { "type = 'sqlite'" };
                 for outbox in ["db_dir = 'data'", "database = 'a.db'"] {
-                    the_nearest_holds(outbox, "type = 'sqlite'", true, lines(), options);
+                    the_nearest_holds(outbox, kind, true, lines(), options);
                 }
             }
             KeyScope::File => the_nearest_holds("db_dir = 'data'", CLASS, true, lines(), policies),

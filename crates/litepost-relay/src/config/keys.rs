@@ -446,8 +446,8 @@ keys! {
         #[default = "\"ledger\""]
         #[scope = Statements]
         dedupe: Dedupe,
-        /// Lets the relay create the ledger table and the `outbox_seq` column at a SQL destination. The relay never
-        /// drops anything.
+        /// Lets the relay create the ledger table, a writer's marker table and the `outbox_seq` column at a SQL
+        /// destination. The relay never drops anything.
         #[default = "true"]
         #[scope = Statements]
         auto_schema: bool,
@@ -457,6 +457,11 @@ keys! {
         #[default = "follows `dedupe`; true for a `writer_class` with `db_dir`"]
         #[scope = Statements]
         inject_outbox_seq: InjectOutboxSeq,
+        /// Lets a `writer_class` send an increment again after a [lost answer](../switch-to-litepost/python-writers.md#lost-answers),
+        /// so that it may be applied twice but never needs a person.
+        #[default = "false"]
+        #[scope = Statements]
+        resend_in_doubt: bool,
     }
 }
 

@@ -21,6 +21,7 @@ const EXEMPT: &[(&str, &str)] = &[
     ("db.start sink.redis.start", "with a ledger, it applies only when the destination is new"),
     ("db.mysql.inject_outbox_seq", "MySQL uses the ledger with either value"),
     ("sink.dedupe sink.auto_schema sink.inject_outbox_seq", "they apply only to SQL statements"),
+    ("resend_in_doubt", "it applies only to a writer_class"),
 ];
 
 /// The smallest valid `connection` of each type.

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use litepost::location::PathPattern;
 use litepost_core::pipeline::OnDead;
-use litepost_core::{Ordering, Unavailable, UnavailableKind};
+use litepost_core::{Unavailable, UnavailableKind};
 
 use super::build_context::BuildContext;
 use super::keys::DeliveryKeys;
@@ -108,19 +108,15 @@ pub(super) fn complete_settings(
     }
 
     // The layout tells the writer the order of its tables, those of the app's other SQL destinations (peers), and those
-    // whose statements wait behind a dead letter.
-    let batch_size = levels.iter().filter_map(|keys| keys.batch_size.as_ref()).map(|setting| setting.value.0).max();
+    // whose statements wait behind any dead letter, or behind one that has a key.
     let layout = [
         ("order", table_names(target)),
         ("peers", peer_tables(app, target)),
-        ("holding", tables_holding_on_dead(app, target)),
+        ("holding", tables_with_on_dead(app, target, Some(OnDead::Hold))),
+        ("holding_keyed", tables_with_on_dead(app, target, None)),
     ];
+    let batch_size = levels.iter().filter_map(|keys| keys.batch_size.as_ref()).map(|setting| setting.value.0).max();
     let layout = layout.into_iter().chain(batch_size.map(|size| ("batch_size", size.into())));
-    // An outbox in PostgreSQL has no journal on disk. Only the relay then remembers confirmations, and only those that
-    // are in order, so the writer needs the ordering.
-    let ordering = levels.iter().find_map(|keys| keys.ordering.as_ref());
-    let ordering = ordering.map_or(Ordering::Key, |setting| setting.value).as_str();
-    let layout = layout.chain(app.postgres.as_ref().map(|_| ("ordering", ordering.into())));
     options.insert("layout".into(), toml::Value::Table(layout.map(|(key, value)| (key.into(), value)).collect()));
 
     options.insert("environment".into(), context.variables.additions().into());
@@ -132,14 +128,14 @@ fn table_names(target: &TargetSpec) -> toml::Value {
     target.tables.iter().map(|table| table.name.as_str()).collect::<Vec<_>>().into()
 }
 
-/// The tables whose statements wait behind a dead letter.
-fn tables_holding_on_dead(app: &AppSpec, target: &TargetSpec) -> toml::Value {
-    let holds_on_dead = |table: &&TableSpec| {
+/// The tables whose `on_dead` is `expected`. `None` selects those for which it is not set.
+fn tables_with_on_dead(app: &AppSpec, target: &TargetSpec, expected: Option<OnDead>) -> toml::Value {
+    let has_value = |table: &&TableSpec| {
         let on_dead =
             [&table.level, &target.level, &app.level].into_iter().find_map(|level| level.delivery.on_dead.as_ref());
-        on_dead.is_some_and(|setting| setting.value == OnDead::Hold)
+        on_dead.map(|setting| setting.value) == expected
     };
-    target.tables.iter().filter(holds_on_dead).map(|table| table.name.as_str()).collect::<Vec<_>>().into()
+    target.tables.iter().filter(has_value).map(|table| table.name.as_str()).collect::<Vec<_>>().into()
 }
 
 /// The tables of the app's other SQL destinations. The writer needs them to tell a moved table from a shared one.

@@ -12,6 +12,7 @@ mod pool;
 mod process;
 mod shared;
 mod stale;
+mod unreceived;
 mod wire;
 mod writer;
 

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
+use litepost_core::pipeline::DeliveryOrder;
 use litepost_core::{EventRef, Ordering, Outcome, Unavailable, UnavailableKind};
 use litepost_engine::sink::SinkCapabilities;
 use litepost_engine::table_gate::TableGate;
@@ -14,6 +15,8 @@ use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 
 use super::process::RunningProgram;
+use super::unreceived::UnreceivedOutcomes;
+use super::wire::PartDetails;
 use super::{LaunchSpec, wire};
 use crate::clock;
 use crate::sink::{Batch, Sink, SinkContext, SinkFactory};
@@ -33,6 +36,7 @@ struct ProgramRequest {
     events: Vec<EventRef>,
     /// The earlier tables that the host must not wait for, because their drain has finished.
     finished_tables: Vec<String>,
+    details: PartDetails,
     reply: oneshot::Sender<BatchOutcomes>,
 }
 
@@ -41,8 +45,8 @@ pub(super) struct SharedProgram {
     launch: Arc<LaunchSpec>,
     max_joined_bytes: usize,
     reads_outbox: bool,
-    /// The task's queue, and the ordering with which it was started.
-    running_task: Mutex<Option<(mpsc::UnboundedSender<ProgramRequest>, Ordering)>>,
+    /// The task's queue.
+    running_task: Mutex<Option<mpsc::UnboundedSender<ProgramRequest>>>,
 }
 
 impl SharedProgram {
@@ -60,15 +64,10 @@ impl SharedProgram {
         format!("{}/{}/{}", context.origin, context.epoch, context.token).into()
     }
 
-    /// The queue of the task that owns the program. Starts a task unless a suitable one runs.
+    /// The queue of the task that owns the program. Starts a task unless one runs.
     fn request_sender(&self, context: &SinkContext) -> mpsc::UnboundedSender<ProgramRequest> {
         let mut running_task = self.running_task.lock();
-        // A program that cannot read the outbox's file has no journal of its deliveries. It relies on the ordering that
-        // it was started with, so another ordering needs a new task.
-        if let Some((request_sender, ordering)) = running_task.as_ref()
-            && !request_sender.is_closed()
-            && (self.reads_outbox || *ordering == context.ordering)
-        {
+        if let Some(request_sender) = running_task.as_ref().filter(|sender| !sender.is_closed()) {
             return request_sender.clone();
         }
 
@@ -76,14 +75,15 @@ impl SharedProgram {
         let task = SharedProgramTask {
             launch: Arc::clone(&self.launch),
             destination: Arc::clone(&context.destination),
-            hello: wire::writer_hello(&self.launch, context),
+            hello: wire::hello(&self.launch, context),
             program: None,
             batch_number: 0,
             failing_since: None,
+            unreceived: (!self.reads_outbox).then(UnreceivedOutcomes::default),
         };
         tokio::spawn(task.run(queue, self.max_joined_bytes));
 
-        *running_task = Some((request_sender.clone(), context.ordering));
+        *running_task = Some(request_sender.clone());
         request_sender
     }
 }
@@ -94,11 +94,12 @@ impl SinkFactory for SharedProgram {
             let sink = SharedProgramSink {
                 request_sender: self.request_sender(context),
                 origin: self.origin(context),
+                ordering: context.ordering,
                 table_gate: context.table_gate.clone(),
             };
 
             // A request without events only starts the program.
-            sink.submit_events(Vec::new()).await?;
+            sink.submit_events(Vec::new(), PartDetails::default()).await?;
             Ok(Box::new(sink) as Box<dyn Sink>)
         })
     }
@@ -113,12 +114,13 @@ impl SinkFactory for SharedProgram {
 struct SharedProgramSink {
     request_sender: mpsc::UnboundedSender<ProgramRequest>,
     origin: Arc<str>,
+    ordering: Ordering,
     table_gate: Option<Arc<dyn TableGate>>,
 }
 
 impl SharedProgramSink {
-    /// Queues `events` for the task that owns the program, and waits for their outcomes.
-    async fn submit_events(&self, events: Vec<EventRef>) -> BatchOutcomes {
+    /// Queues `events` for the task that owns the program, and waits for the outcomes of the first ones.
+    async fn submit_events(&self, events: Vec<EventRef>, details: PartDetails) -> BatchOutcomes {
         let (reply, reply_receiver) = oneshot::channel();
         // The tables of a `db_dir` are delivered in order. The program must not wait for those that have drained.
         let finished_tables = self.table_gate.as_ref().map_or_default(|gate| gate.finished_tables());
@@ -128,6 +130,7 @@ impl SharedProgramSink {
             origin: Arc::clone(&self.origin),
             events,
             finished_tables,
+            details,
             reply,
         });
         reply_receiver
@@ -139,8 +142,17 @@ impl SharedProgramSink {
 impl Sink for SharedProgramSink {
     fn deliver<'a>(&'a mut self, batch: &'a Batch) -> BoxFuture<'a, Vec<Outcome>> {
         Box::pin(async move {
-            let result = self.submit_events(batch.events.clone()).await;
-            result.unwrap_or_else(|outage| vec![Outcome::Unavailable(outage); batch.events.len()])
+            let appended_events = batch.events.iter().filter(|event| event.only_for.is_some());
+            let details = PartDetails {
+                ordering: self.ordering.as_str(),
+                out_of_order: batch.order == DeliveryOrder::OutOfOrder,
+                appended: appended_events.map(|event| event.seq).collect(),
+            };
+
+            let result = self.submit_events(batch.events.clone(), details).await;
+            let mut outcomes = result.unwrap_or_else(|outage| vec![Outcome::Unavailable(outage); batch.events.len()]);
+            outcomes.resize(batch.events.len(), Outcome::Deferred);
+            outcomes
         })
     }
 }
@@ -152,6 +164,8 @@ struct SharedProgramTask {
     program: Option<RunningProgram>,
     batch_number: u64,
     failing_since: Option<Instant>,
+    /// `None` if the program has a journal on disk, from which it answers when the events come again.
+    unreceived: Option<UnreceivedOutcomes>,
 }
 
 impl SharedProgramTask {
@@ -181,6 +195,7 @@ impl SharedProgramTask {
     /// Sends the requests whose lanes still wait as one batch, and gives each its share of the outcomes.
     async fn serve_requests(&mut self, mut requests: Vec<ProgramRequest>) {
         requests.retain(|request| !request.reply.is_closed());
+        let requests: Vec<_> = requests.into_iter().filter_map(|request| self.answer_unreceived(request)).collect();
         if requests.is_empty() {
             return;
         }
@@ -188,13 +203,34 @@ impl SharedProgramTask {
         let mut batch_result = self.send_joined_batch(&requests).await.map(Vec::into_iter);
         for request in requests {
             let request_outcomes = batch_result.as_mut().map(|outcomes| outcomes.take(request.events.len()).collect());
-            // The lane may have timed out. The host answers from its journal when the events come again.
-            let _ = request.reply.send(request_outcomes.map_err(|outage| outage.clone()));
+            self.reply(request, request_outcomes.map_err(|outage| outage.clone()));
         }
 
         // A writer may connect only in its constructor, so stop it after a long outage. The next batch restarts it.
         if self.failing_since.is_some_and(|since| clock::instant().duration_since(since) >= RESTART_AFTER_OUTAGE) {
             self.stop_program().await;
+        }
+    }
+
+    /// Answers a request that begins with events whose outcomes are kept. Any other is returned, cut before such an event.
+    fn answer_unreceived(&mut self, mut request: ProgramRequest) -> Option<ProgramRequest> {
+        let Some(unreceived) = &mut self.unreceived else { return Some(request) };
+
+        let outcomes = unreceived.take_leading(&request.origin, &request.events);
+        if outcomes.is_empty() {
+            request.events.truncate(unreceived.count_unknown(&request.origin, &request.events));
+            return Some(request);
+        }
+        self.reply(request, Ok(outcomes));
+        None
+    }
+
+    /// Sends the outcomes to the request's lane, which may have timed out.
+    fn reply(&mut self, request: ProgramRequest, outcomes: BatchOutcomes) {
+        if let Err(Ok(outcomes)) = request.reply.send(outcomes)
+            && let Some(unreceived) = &mut self.unreceived
+        {
+            unreceived.keep(&request.origin, &request.events, outcomes);
         }
     }
 
@@ -212,7 +248,8 @@ impl SharedProgramTask {
             let parts: Vec<_> = requests.iter().map(|request| (&*request.origin, request.events.as_slice())).collect();
             // Each request names the earlier tables of its `db_dir` that the program must not wait for.
             let finished_tables: Vec<_> = requests.iter().map(|request| request.finished_tables.as_slice()).collect();
-            let answer = program.ask(&wire::joined(self.batch_number, &parts, &finished_tables)).await?;
+            let details: Vec<_> = requests.iter().map(|request| &request.details).collect();
+            let answer = program.ask(&wire::joined(self.batch_number, &parts, &finished_tables, &details)).await?;
             // `blame` adds the program's name and the last line of its stderr.
             outcomes = wire::outcomes(&answer, self.batch_number, event_count)
                 .map_err(|reason| Unavailable::new(UnavailableKind::Server, program.blame(&reason)))?;

@@ -20,8 +20,8 @@ pub(crate) const PYTHON: SinkType = SinkType {
     name: "python",
     summary: "passes statement events to the Python class named in `writer_class`",
     acknowledged: "`write_batch` has returned `ok` for the statement",
-    duplicates: "a `write_batch` call that raises or is killed is repeated. INSERTs that carry `outbox_seq` are \
-        deduplicated",
+    duplicates: "after a [lost answer](../switch-to-litepost/python-writers.md#lost-answers), a plain INSERT with \
+        neither `outbox_seq` nor a unique key is repeated",
     statements: true,
     connection_schema: || schemars::json_schema!({ "type": "object", "description": "Arguments of the class." }),
     build,

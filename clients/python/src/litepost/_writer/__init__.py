@@ -2,8 +2,8 @@
 
 Used by ``python -m litepost.host`` and by ``OutboxSyncService``. ``server`` speaks the protocol, ``call``,
 ``relation`` and ``table_order`` decide what is sent together, ``delivery`` decides the outcome of each statement,
-``resend`` and ``repair`` what is sent again, ``numbers`` gives rows their ``outbox_seq``, and ``journal``
-remembers outcomes and numbers across restarts.
+``resend`` and ``repair`` what is sent again, ``at_most_once``, ``marker`` and ``doubts`` what must not be,
+``numbers`` gives rows their ``outbox_seq``, and ``journal`` remembers outcomes and numbers across restarts.
 """
 
 from __future__ import annotations

@@ -80,8 +80,8 @@ class Statements:
 class Context:
     """What is known about the writer and the tables of one batch."""
 
-    ordering: str | None = None
-    """The destination's, if there is no journal on disk.
+    is_forgetful: bool = False
+    """Whether there is no journal on disk.
 
     The relay then sends every statement again that follows a failed one in its ordering group, so a statement that
     cannot be repeated must be the first of its group. It is also the last: if an INSERT conflicts, a later statement
@@ -104,8 +104,14 @@ class Call:
     def __init__(self, context: Context, is_searching: bool) -> None:
         """``is_searching`` if the writer has raised, and the statement that caused it is not known yet."""
         self._context, self._is_searching = context, is_searching
-        self._ordering_groups: dict[tuple[str, str], Shape] = {}
+        self._ordering_groups: dict[tuple[object, ...], Shape] = {}
         self.entries: list[Entry] = []
+        self.at_most_once: list[Entry] = []
+        """Those of the entries that must not be repeated. It is set when they have their numbers."""
+        self.incremented_inserts: set[Entry] = set()
+        """The plain INSERTs whose row a later statement of the call may increment."""
+        self.is_cancelled = False
+        """Whether the marker shows that nothing of it was executed, or ever will be."""
         self.statements = Statements()
         self._restrictions: dict[Shape, list[tuple[_Group, Relation]]] = {}
         self._is_closed = False
@@ -116,7 +122,7 @@ class Call:
     def add(self, entry: Entry) -> bool:
         """False if the call ends before this statement."""
         shape = entry.effect.shape
-        if self._is_closed or (self._context.ordering in ("key", "strict") and not self._joins_ordering_group(entry)):
+        if self._is_closed or (self._context.is_forgetful and not self._joins_ordering_group(entry)):
             return False
         is_alone = self._is_alone(entry)
         if is_alone and self.entries:
@@ -139,8 +145,8 @@ class Call:
         return True
 
     def _joins_ordering_group(self, entry: Entry) -> bool:
-        shape, key = entry.effect.shape, entry.event.get("key") if self._context.ordering == "key" else None
-        ordering_group = ("topic", entry.event["topic"]) if key is None else ("key", key)
+        shape = entry.effect.shape
+        ordering_group = entry.ordering_group
         first = self._ordering_groups.get(ordering_group)
         self._ordering_groups.setdefault(ordering_group, shape)
         return first is None or (first.is_repeatable and shape.is_repeatable)
@@ -167,6 +173,8 @@ class Call:
             return True
         if found.rule == "alike":
             return all(self._is_alike(entry, other) for other in others)
+        if found.rule == "look up":
+            self.incremented_inserts.update(other for other in others if other.effect.shape.kind == "insert")
         # A unique key identifies the row to look up, or prevents a second one when an INSERT is sent again.
         keys = self._context.keys.get(entry.effect.shape.name, ())
         return found.rule != "separate" and entry.effect.identity(keys, entry.args) is not None

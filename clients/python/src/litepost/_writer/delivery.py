@@ -13,21 +13,24 @@ import time
 from dataclasses import dataclass, field
 from itertools import groupby, pairwise
 from operator import attrgetter
-from typing import Any
+from typing import Any, NoReturn
 
 from .._inject import parse_insert
 from .arrival import Arrivals
+from .at_most_once import AtMostOnce, InDoubt
 from .call import Call, Context
+from .doubts import report_doubts
 from .effect import Shape, effect_with
 from .entry import Entry, read_statement
-from .errors import is_definite, is_duplicate, is_invalid_row, may_be_lost_answer, summary
+from .errors import is_definite, is_duplicate, is_invalid_row, is_outage, is_unbindable, may_be_lost_answer, summary
 from .journal import Journal
 from .numbers import Numbers, lacks_column
 from .relation import frees_keys
 from .repair import Repair
+from .resend import pause_after
 from .table_order import TableOrder
 from .takeover import Takeover
-from .target import Outage, Raised, Refused, Result, Target, error_of, logger
+from .target import Outage, Raised, Refused, Result, Statement, Target, error_of, logger
 
 __all__ = ["DESTINATION_DOWN", "Delivery", "Destination"]
 
@@ -38,7 +41,6 @@ _COLLISIONS_MAX = 10
 _CALL_MAX = 1 << 30
 # The parts of a batch share this time, after which they begin no further call. It is well below the relay's timeout.
 _BATCH_S = 4.0
-_UNBINDABLE = re.compile(r"int too large|surrogates not allowed")
 # sqloutbox made these INSERT OR IGNORE.
 _PLAIN_INSERT = re.compile(r"(\s|--.*\n|/\*(?s:.*?)\*/)*INSERT\s+INTO\b", re.IGNORECASE)
 _UNRECORDED = (
@@ -58,14 +60,18 @@ class Destination:
 
     def __init__(self, target: Target, journal: Journal, options: dict[str, Any]) -> None:
         self.target, self.journal = target, journal
-        self.numbers = Numbers(target, journal, options.get("tables") or {})
+        settings: dict[str, dict[str, Any]] = options.get("tables") or {}
+        self.numbers = Numbers(target, journal, settings)
+        self.at_most_once = AtMostOnce(target, journal, settings)
+        self.resending = {topic for topic, own in settings.items() if own.get("resend_in_doubt")}
         self.arrivals = Arrivals(target, journal, self.numbers)
         self.takeover = Takeover(target, journal, self.numbers)
         self.order = TableOrder(journal.destination, options)
         layout: dict[str, Any] = options.get("layout") or {}
-        self.ordering: str | None = layout.get("ordering")
         self.holding: list[str] = layout.get("holding", [])
         """The topics with ``on_dead = "hold"``."""
+        self.holding_keyed: list[str] = layout.get("holding_keyed", [])
+        """The topics whose dead letters hold if they have a key."""
         self.call_size = _CALL_MAX
         """Until a failure is explained, calls start with one statement and double."""
         self.is_searching = False
@@ -76,9 +82,15 @@ class Destination:
         """Whether an outage was met, and no statement or probe has been answered since."""
         self._warning = ""
 
+    def holds_at(self, entry: Entry) -> bool:
+        """Whether the entry, as a dead letter, would hold the later statements of its key."""
+        topic = entry.event["topic"]
+        return topic in self.holding or (topic in self.holding_keyed and entry.event.get("key") is not None)
+
     def warn_of_repeats(self, call: list[Entry]) -> None:
         """Logs the statements that are sent again although that may change the result. An outage logs them once."""
         unsafe = [entry for entry in call if entry.doubtful and not (entry.rebuilds or entry.is_harmless_to_repeat)]
+        unsafe = [entry for entry in unsafe if not entry.runs_at_most_once]
         if not unsafe:
             return
         first, more = unsafe[0].event, f", and {len(unsafe) - 1} later ones" if unsafe[1:] else ""
@@ -113,7 +125,7 @@ class Delivery:
         self._target, self._journal, self._numbers = destination.target, destination.journal, destination.numbers
         parts = destination.order.begin([list(part) for _, part in groupby(entries, attrgetter("part"))])
         self._parts = {part[0].part: _Part(part, finished_tables.get(part[0].part, [])) for part in parts}
-        self._context = Context(destination.ordering)
+        self._context = Context(self._journal.is_in_memory)
         self._repair = Repair(self._target, self._context)
         self._is_down = False
         self.pause_s = 0.0
@@ -124,6 +136,7 @@ class Delivery:
         order, takeover = self._destination.order, self._destination.takeover
         for part in self._parts.values():
             self._read(part)
+        self._report_doubts()
         is_idle = True
         try:
             await takeover.skip_applied(self._entries)
@@ -193,6 +206,15 @@ class Delivery:
                 self._destination.probe = known.probe or self._destination.probe
             if entry.event["topic"] in numbered:
                 entry.insert = parse_insert(entry.sql)
+            entry.may_repeat = entry.event["topic"] in self._destination.resending
+
+    def _report_doubts(self) -> None:
+        for entry in self._entries:
+            entry.is_in_doubt = entry.is_in_doubt and bool(entry.sql) and entry.runs_at_most_once
+        if unreported := report_doubts(self._entries, self._destination.holding):
+            self._journal.record(unreported)
+            # One of the statements may be the cause, and a replay must not send them all together again.
+            self._destination.call_size = 1
 
     async def _examine(self) -> None:
         """Asks the target for what decides whether the batch's statements can share a call."""
@@ -251,6 +273,13 @@ class Delivery:
             self._journal.record(entry for entry, _ in repeated)
             if any(settled):
                 return
+        call.at_most_once = [entry for entry in entries if entry.runs_at_most_once]
+        if call.at_most_once and not await self._destination.at_most_once.prepare(call) and len(entries) > 1:
+            # An exception would leave all of the statements in doubt.
+            self._destination.call_size = 1
+            return
+        if await self._isolate_conflicts(call):
+            return
         await self._send(call)
         for entry, rival in call.postponed:
             if error := self._repair.certain_conflict(entry, rival):
@@ -259,6 +288,16 @@ class Delivery:
             self._journal.record(dropped)
         if entries[-1].is_settled:
             self._parts[entries[0].part].seconds += time.monotonic() - began
+
+    async def _isolate_conflicts(self, call: Call) -> bool:
+        """Makes an INSERT go alone if it would hold its key, while the increments after it changed the other row."""
+        if self._destination.at_most_once.writer_stops:
+            return False
+
+        conflicting = await self._repair.conflicting(list(filter(self._destination.holds_at, call.incremented_inserts)))
+        for entry in conflicting:
+            entry.failed = True
+        return bool(conflicting)
 
     async def _send(self, call: Call) -> None:
         sent, statements, destination = call.entries, _statements(call.entries), self._destination
@@ -269,15 +308,15 @@ class Delivery:
             self._target.resends.continues_outage = self._journal.is_in_memory or bool(self._journal.states(sent[:1]))
 
         self._note_updates(call)
-        # The journal describes the state in case the answer never comes.
-        self._journal.record(sent, sending=True)
         try:
-            results = await self._target.write(statements, stop_at_error=stop_at_error)
+            results = await self._write(call, statements, stop_at_error)
+        except InDoubt as doubt:
+            await self._end_batch_in_doubt(sent, doubt)
         except Outage as outage:
-            self._end_batch_if_resent(sent, str(outage))
+            self._end_batch_if_resent(call, str(outage))
             raise
         except Raised as error:
-            self._end_batch_if_resent(sent, str(error))
+            self._end_batch_if_resent(call, str(error))
             results, is_known = [{"ok": False, "error": str(error), "code": "exception"}] * len(sent), False
             destination.is_searching |= not may_be_lost_answer(str(error))
             if is_definite(str(error)):
@@ -300,13 +339,38 @@ class Delivery:
         try:
             await self._recover(sent, results, is_known)
         except Outage:
-            self._journal.record(sent)
+            self._record_failed_call(sent)
             raise
-        self._journal.record(sent)
+        self._record_failed_call(sent)
 
-    def _end_batch_if_resent(self, sent: list[Entry], error: str) -> None:
+    async def _write(self, call: Call, statements: list[Statement], stop_at_error: bool) -> list[Result]:
+        if call.at_most_once:
+            return await self._destination.at_most_once.write(call, statements, stop_at_error)
+
+        # The journal describes the state in case the answer never comes.
+        self._journal.record(call.entries, sending=True)
+        return await self._target.write(statements, stop_at_error=stop_at_error)
+
+    def _record_failed_call(self, sent: list[Entry]) -> None:
+        self._journal.record(sent)
+        if any(entry.is_in_doubt for entry in sent):
+            self._report_doubts()
+
+    async def _end_batch_in_doubt(self, sent: list[Entry], doubt: InDoubt) -> NoReturn:
+        error = str(doubt)
+        await self._repair.confirm(sent, doubt.results)
+        _note_doubts(sent, False, error)
+        self._record_failed_call(sent)
+
+        if isinstance(doubt.__cause__, Raised) and is_definite(error):
+            self._target.raises = True
+        self.pause_s = pause_after(error)
+        raise Outage(error) if is_outage(error) or isinstance(doubt.__cause__, Outage) else _CallFailed
+
+    def _end_batch_if_resent(self, call: Call, error: str) -> None:
         """Ends the batch with an exception, if the call for which the writer has raised is simply to be sent again."""
-        if not (resend := self._target.resends.after_failed_call(sent, error)):
+        sent = call.entries
+        if not (resend := self._target.resends.after_failed_call(sent, error, call.is_cancelled)):
             return
 
         # A single statement that the database has refused was not executed. Otherwise the journal keeps its doubts.
@@ -392,7 +456,7 @@ class Delivery:
         return entry.is_settled
 
     def _may_drop(self, entry: Entry) -> bool:
-        return not (self._journal.is_in_memory or entry.event["topic"] in self._destination.holding)
+        return not (self._journal.is_in_memory or self._destination.holds_at(entry))
 
     def _is_bad_row(self, entry: Entry, error: str) -> bool:
         """Whether sqloutbox would have ignored the row, or counted it as delivered."""
@@ -407,8 +471,9 @@ class Delivery:
         note = f"no result in a call of {len(sent)}"
         checks = all(map(self._numbers.can_look_up, sent)) and sent[0].batch_error != note
         for at, entry in enumerate(sent):
-            entry.done = at < count and not checks
-            entry.doubtful, entry.checked, entry.batch_error = True, False, note
+            entry.done = at < count and (entry.runs_at_most_once or not checks)
+            if not entry.runs_at_most_once:
+                entry.doubtful, entry.checked, entry.batch_error = True, False, note
 
     def _is_repeat(self, entry: Entry, error: str) -> bool:
         """Whether the error shows that an earlier attempt has arrived."""
@@ -443,7 +508,7 @@ class Delivery:
         is_conflict = is_duplicate(error, entry.args) and not _collides(entry, error)
         advice = _UNRECORDED if is_conflict and self._journal.is_in_memory else ""
         entry.failure = {"rejected": error + advice, "code": str(result.get("code") or "writer")}
-        if is_bad_row or _UNBINDABLE.search(error) or result.get("permanent") is True:
+        if is_bad_row or is_unbindable(error) or result.get("permanent") is True:
             entry.failure["permanent"], entry.dropped = True, self._may_drop(entry)
 
 
@@ -462,7 +527,7 @@ def _repeating(entries: list[Entry]) -> set[str]:
 def _note_doubts(sent: list[Entry], is_known: bool, error: str) -> None:
     for entry in sent:
         entry.checked = False
-        if not (is_known or entry.is_settled or entry.doubtful):
+        if not (is_known or entry.is_settled or entry.doubtful or entry.runs_at_most_once):
             entry.doubtful, entry.batch_error = True, error
 
 

@@ -19,6 +19,7 @@ from .effect import UNKNOWN, Effect
 __all__ = ["Entry", "decode_args", "read_statement"]
 
 _NESTED = frozenset((dict, list))
+_UPDATE = re.compile(r"\bUPDATE\b", re.IGNORECASE)
 _FLOATS = {"nan": math.nan, "inf": math.inf, "-inf": -math.inf}
 
 
@@ -30,6 +31,14 @@ class Entry:
     origin: str
     part: int
     """Which of the relay's deliveries it belongs to. Order matters only within one."""
+    ordering: str = "key"
+    """That of its lane."""
+    is_out_of_order: bool = False
+    """Whether it comes from a blocked ordering group."""
+    is_appended: bool = False
+    """Whether it is a replay, or the copy of an event that was held."""
+    may_repeat: bool = False
+    """Whether its table has ``resend_in_doubt``."""
     sql: str = ""
     args: Any = None
     effect: Effect = UNKNOWN
@@ -39,6 +48,12 @@ class Entry:
     done: bool = False
     doubtful: bool = False
     """It may have been executed."""
+    is_in_doubt: bool = False
+    """It runs at most once, and nothing shows whether it has."""
+    precedes_doubt: bool = False
+    """It is in doubt, and its ordering group goes on until a later statement that is."""
+    is_reported: bool = False
+    """It was rejected because it is in doubt."""
     checked: bool = False
     """Since it was last sent, no other row was found to have its number."""
     was_absent: bool = False
@@ -80,6 +95,26 @@ class Entry:
         """Whether executing it twice has the result of executing it once, by its nature or because of its number."""
         shape = self.effect.shape
         return shape.is_repeatable or (self.number is not None and shape.kind == "insert")
+
+    @property
+    def runs_at_most_once(self) -> bool:
+        """Whether it is sent again only if it was not executed: an increment, or a statement that is not understood."""
+        shape = self.effect.shape
+        if self.may_repeat:
+            return False
+        if shape.kind != "other":
+            return shape.accumulates
+
+        # A number shows whether an INSERT has arrived, unless it has updated another row.
+        return self.number is None or self.insert is None or bool(_UPDATE.search(self.insert.tail))
+
+    @property
+    def ordering_group(self) -> tuple[object, ...]:
+        """Equal for the entries that the relay keeps in order."""
+        if self.ordering == "none":
+            return self.part, "event", self.event["seq"]
+        key = self.event.get("key") if self.ordering == "key" else None
+        return (self.part, "topic", self.event["topic"]) if key is None else (self.part, "key", key)
 
     def reject_as_ambiguous(self) -> None:
         """Makes it a dead letter: executing it may repeat a statement, and skipping it may lose one."""

@@ -20,7 +20,10 @@ __all__ = [
     "is_statement_error",
     "is_timeout",
     "is_transient",
+    "is_unbindable",
+    "is_unsent",
     "may_be_lost_answer",
+    "may_hide_execution",
     "summary",
 ]
 
@@ -56,6 +59,15 @@ _NETWORK_EXCEPTION = re.compile(
     r"|\b(http|status|code|error)\W{0,3}5\d\d\b"
 )
 _TIMEOUT = re.compile(r"timed?.?out")
+# No connection was made, or the server turned the request away. urllib raises URLError only until a request is sent.
+_UNSENT = re.compile(
+    r"^\w*(connectionrefusederror|connect(or\w*)?error|connecttimeout|pooltimeout|gaierror|urlerror)\b"
+    r"|connection (was )?refused|(not|n't|failed to|unable to) (connect|establish|open database)\b"
+    r"|(connect call|connection attempts|connection to server (at|on) .*|authentication|certificate verify) failed"
+    r"|connection timeout expired|name or service not known|name resolution|translate host name|access denied for user"
+    r"|too many (requests|clients|connections)|system is starting up|\b(http|status|code|error)\W{0,3}4(?!08|99)\d\d\b"
+)
+_UNBINDABLE = re.compile(r"int too large|surrogates not allowed")
 
 
 def bind_values(args: Any) -> Iterable[object]:
@@ -95,6 +107,23 @@ def may_be_lost_answer(error: str) -> bool:
     """Whether the error may mean that a statement was executed and its answer was lost."""
     text = summary(error)
     return not is_definite(error) and bool(_UNREACHABLE.search(text) or _NETWORK_WORD.search(text))
+
+
+def is_unsent(error: str) -> bool:
+    """Whether the error shows that its request has not reached the database."""
+    return bool(_UNSENT.search(summary(error)))
+
+
+def is_unbindable(error: str) -> bool:
+    """Whether the driver cannot send one of the statement's values."""
+    return bool(_UNBINDABLE.search(error))
+
+
+def may_hide_execution(error: object, args: Any = ()) -> bool:
+    """Whether a statement may have been executed, although the writer reports this error for it."""
+    text = summary(str(error), args)
+    # The exceptions for a timeout often have no text.
+    return not text or (may_be_lost_answer(text) and not is_unsent(text) and "permission denied" not in text)
 
 
 def is_outage(error: str, args: Any = ()) -> bool:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable
+from dataclasses import replace
 from itertools import groupby
 from operator import attrgetter
 from typing import Any
@@ -85,6 +86,7 @@ class Handover:
         """One journal's records of the entries, without the confirmations that a rewind has withdrawn."""
         states, first = journal.states(entries), entries[0]
         names = self._names(self._journal.destination, first.origin)
+        states = self._originals(journal, entries, names) | states
         if journal.destination not in names:
             states.update(self._dead_letters(journal, entries, states))
         if not states:
@@ -96,7 +98,51 @@ class Handover:
             sql = "SELECT max(at) FROM litepost_audit WHERE action IN ('replay in order', 'edit')"
             since = max([rewound_at, *journal.read_outbox(first, sql)])
             states = {entry: one if one.at > since else one._replace(outcome=None) for entry, one in states.items()}
+        if any(state.is_reported for state in states.values()):
+            states |= self._replayed_doubts(journal, states, names)
         return {entry: state.as_of(rewound_at) for entry, state in states.items()}
+
+    @staticmethod
+    def _replayed_doubts(journal: Journal, states: dict[Entry, State], names: list[str]) -> dict[Entry, State]:
+        """New states for the statements in doubt that an operator has replayed at their own positions."""
+        sql = (
+            "SELECT json_array(seq, max(replayed_at)) FROM litepost_dead WHERE destination IN "
+            "(SELECT value FROM json_each(?)) AND seq BETWEEN ? AND ? AND replayed_as = seq GROUP BY seq"
+        )
+        seqs = [entry.event["seq"] for entry in states]
+        rows = journal.read_outbox(next(iter(states)), sql, (json.dumps(names), min(seqs), max(seqs)))
+        replayed_at: dict[int, int] = dict(map(json.loads, rows))
+        return {
+            entry: State(state.at, None, 0)
+            for entry, state in states.items()
+            if state.is_reported and replayed_at.get(entry.event["seq"], 0) >= state.at
+        }
+
+    @staticmethod
+    def _originals(journal: Journal, entries: list[Entry], names: list[str]) -> dict[Entry, State]:
+        """For the copies of held events, the states of their originals, which shared a call with a dead letter."""
+        if not (appended := [entry for entry in entries if entry.is_appended]):
+            return {}
+
+        sql = (
+            "SELECT json_array(seq, replayed_as) FROM litepost_dead "
+            "WHERE destination IN (SELECT value FROM json_each(?)) AND replayed_as > seq"
+        )
+        replays: dict[int, int] = dict(map(json.loads, journal.read_outbox(entries[0], sql, (json.dumps(names),))))
+        replay_seqs = set(replays.values())
+        copies = {entry.event["id"]: entry for entry in appended if entry.event["seq"] not in replay_seqs}
+        if not (copies and replays):
+            return {}
+
+        # An event can be copied several times, and the last copy counts. One that is a dead letter is to be executed.
+        latest = dict(sorted(journal.positions_of(entries[0].origin, copies, min(replays), max(replays))))
+        originals = {
+            replace(copies[event_id], event={"id": event_id, "seq": seq}): copies[event_id]
+            for event_id, seq in latest.items()
+            if seq not in replays
+        }
+        states = journal.states(list(originals)) if originals else {}
+        return {originals[original]: state for original, state in states.items()}
 
     @staticmethod
     def _dead_letters(journal: Journal, entries: list[Entry], states: dict[Entry, State]) -> dict[Entry, State]:

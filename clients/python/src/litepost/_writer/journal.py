@@ -12,7 +12,7 @@ import contextlib
 import json
 import sqlite3
 import time
-from collections.abc import AsyncGenerator, Iterable
+from collections.abc import AsyncGenerator, Collection, Iterable
 from dataclasses import dataclass, field
 from hashlib import blake2b
 from itertools import groupby
@@ -35,6 +35,10 @@ CREATE TABLE IF NOT EXISTS record (
 );
 -- The outcomes of the events that have the flag _DROPPED.
 CREATE TABLE IF NOT EXISTS rejection (origin TEXT, seq INTEGER, outcome TEXT NOT NULL, PRIMARY KEY (origin, seq));
+-- The marked call whose outcome is not recorded yet, and by the rowid of each of its records, the flags before it.
+CREATE TABLE IF NOT EXISTS open_call (
+  marker TEXT NOT NULL, number INTEGER NOT NULL, probe TEXT NOT NULL, flags TEXT NOT NULL
+);
 CREATE TABLE IF NOT EXISTS counter (name TEXT PRIMARY KEY, state TEXT NOT NULL) WITHOUT ROWID;
 -- The topics that this destination takes, and those that another one has ever taken at the same time.
 CREATE TABLE IF NOT EXISTS topic (destination TEXT, name TEXT, PRIMARY KEY (destination, name)) WITHOUT ROWID;
@@ -45,6 +49,8 @@ _RECORDS = (
 _REJECTIONS = "SELECT seq, outcome FROM rejection WHERE origin = :origin AND seq BETWEEN :first AND :last"
 # Version 0.1.2 also wrote 64.
 _DONE, _DOUBTFUL, _INHERITED, _FAILED, _UPDATED, _REBUILDS, _DROPPED = 1, 2, 4, 8, 16, 32, 128
+# With _DOUBTFUL, _ANSWERED says that an increment is not in doubt. Version 0.1.8 and earlier wrote none of these.
+_ANSWERED, _PRECEDES_DOUBT, _REPORTED = 256, 512, 1024
 _PART = attrgetter("part")
 _PRUNE_EVERY = 5_000
 # Pruned events that are still remembered: a power cut can undo the relay's last transactions.
@@ -99,6 +105,11 @@ class State(NamedTuple):
         """Whether the event was rejected."""
         return bool(self.flags & _FAILED)
 
+    @property
+    def is_reported(self) -> bool:
+        """Whether the event was rejected because it is in doubt."""
+        return bool(self.flags & _REPORTED)
+
     def as_of(self, rewound_at: int) -> State:
         """The state after a rewind at that time."""
         return State(self.at, None, 0) if self.flags & _DONE and self.at < rewound_at else self
@@ -109,15 +120,35 @@ class State(NamedTuple):
         entry.done, entry.doubtful = bool(flags & _DONE), bool(flags & _DOUBTFUL)
         entry.inherited, entry.failed = bool(flags & _INHERITED), bool(flags & _FAILED)
         entry.updated, entry.rebuilds = bool(flags & _UPDATED), bool(flags & _REBUILDS)
+        entry.is_in_doubt = entry.doubtful and not flags & _ANSWERED
+        entry.precedes_doubt, entry.is_reported = bool(flags & _PRECEDES_DOUBT), self.is_reported
         if self.outcome:
             entry.dropped, entry.failure = True, json.loads(self.outcome)
 
 
 def _flags(entry: Entry) -> int:
+    if entry.done:
+        return _DONE
+
     flags = (
-        (entry.doubtful or entry.may_arrive_late) * _DOUBTFUL + entry.inherited * _INHERITED + entry.failed * _FAILED
+        entry.inherited * _INHERITED + entry.failed * _FAILED + entry.updated * _UPDATED + entry.rebuilds * _REBUILDS
     )
-    return flags + entry.updated * _UPDATED + entry.rebuilds * _REBUILDS + entry.dropped * _DROPPED
+    if entry.is_in_doubt:
+        return flags + _DOUBTFUL + entry.precedes_doubt * _PRECEDES_DOUBT + entry.is_reported * _REPORTED
+    return flags + (entry.doubtful or entry.may_arrive_late) * (_DOUBTFUL + _ANSWERED) + entry.dropped * _DROPPED
+
+
+def _flags_while_sending(entry: Entry) -> int:
+    return _flags(entry) & ~_ANSWERED | _DOUBTFUL | entry.precedes_doubt * _PRECEDES_DOUBT
+
+
+def _is_withdrawn(entry: Entry, flags: int) -> bool:
+    """Whether a record from an earlier lease no longer counts.
+
+    A rewind may have ended the lease, which withdraws confirmations. So may a replay at the event's own position, after
+    which it comes out of order.
+    """
+    return bool(flags & _DONE or (flags & _REPORTED and entry.is_out_of_order))
 
 
 class Journal:
@@ -224,35 +255,68 @@ class Journal:
         sql = _RECORDS if self.is_in_memory else f"{_RECORDS} AND origin = :origin"
         records = self._db.execute(sql, scope).fetchall()
         outcomes: dict[int, str] = dict(self._db.execute(_REJECTIONS, scope))
-        # A rewind may have ended an earlier lease. That withdraws its confirmations, but not its doubts.
         return {
             by_seq[seq]: State(at, number, flags, outcomes.get(seq) if flags & _DROPPED else None)
-            if is_current or not flags & _DONE
+            if is_current or not _is_withdrawn(by_seq[seq], flags)
             else State(at, None, 0)
             for _, is_current, at, *columns in sorted(records)
             for seq, id_, number, flags in zip(*map(json.loads, columns), strict=True)
             if seq in by_seq and by_seq[seq].event["id"] == id_
         }
 
-    def record(self, entries: Iterable[Entry], *, sending: bool = False) -> None:
-        """Saves the entries and the counters. With ``sending``, the entries are saved as doubtful."""
-        now, extra = time.time_ns() // 1_000_000, _DOUBTFUL * sending
-        records: list[tuple[Any, ...]] = []
-        rejections: list[tuple[str, int, str]] = []
-        for _, group in groupby(entries, _PART):
-            part = list(group)
-            seqs, ids = [entry.event["seq"] for entry in part], [entry.event["id"] for entry in part]
-            flags = [_DONE if entry.done else _flags(entry) | extra for entry in part]
-            columns = [json.dumps(column) for column in (seqs, ids, [entry.number for entry in part], flags)]
-            digest = blake2b(columns[0].encode(), digest_size=16).digest()
-            records.append((part[0].origin, max(seqs), min(seqs), digest, now, *columns))
-            rejections += [(one.origin, one.event["seq"], json.dumps(one.failure)) for one in part if one.dropped]
+    def positions_of(self, origin: str, ids: Collection[str], first: int, last: int) -> list[tuple[str, int]]:
+        """The events with these ids, as id and position, among the records that overlap a range of positions."""
+        sql = "SELECT ids, seqs FROM record WHERE origin = ? AND last >= ? AND first <= ?"
+        records = self._db.execute(sql, (origin, first, last))
+        return [pair for record in records for pair in zip(*map(json.loads, record), strict=True) if pair[0] in ids]
+
+    def record(
+        self, entries: Iterable[Entry], *, sending: bool = False, open_call: tuple[str, int, str] | None = None
+    ) -> None:
+        """Saves the entries and the counters. With ``sending``, the entries are saved as doubtful.
+
+        ``open_call`` has the marker's row and number, and a probe. It is kept until the next entries are saved.
+        """
+        now = time.time_ns() // 1_000_000
+        flags_before: dict[int | None, list[int]] = {}
         counters = [(name, json.dumps(vars(counter))) for name, counter in self._counters.items()]
+
         self._db.execute(f"PRAGMA synchronous = {'FULL' if sending else 'NORMAL'}")
         with self._db:
-            self._db.executemany("INSERT OR REPLACE INTO record VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)", records)
-            self._db.executemany("INSERT OR REPLACE INTO rejection VALUES (?, ?, ?)", rejections)
+            for _, group in groupby(entries, _PART):
+                part = list(group)
+                rowid = self._insert_record(part, now, list(map(_flags_while_sending if sending else _flags, part)))
+                flags_before[rowid] = list(map(_flags, part)) if open_call else []
+
+            if flags_before:
+                self._db.execute("DELETE FROM open_call")
+            if open_call:
+                self._db.execute("INSERT INTO open_call VALUES (?, ?, ?, ?)", (*open_call, json.dumps(flags_before)))
             self._db.executemany("INSERT OR REPLACE INTO counter VALUES (?, ?)", counters)
+
+    def _insert_record(self, part: list[Entry], now: int, flags: list[int]) -> int | None:
+        rejections = [(entry.origin, entry.event["seq"], json.dumps(entry.failure)) for entry in part if entry.dropped]
+        self._db.executemany("INSERT OR REPLACE INTO rejection VALUES (?, ?, ?)", rejections)
+
+        seqs = [entry.event["seq"] for entry in part]
+        ids = [entry.event["id"] for entry in part]
+        columns = [json.dumps(column) for column in (seqs, ids, [entry.number for entry in part], flags)]
+        digest = blake2b(columns[0].encode(), digest_size=16).digest()
+        record = (part[0].origin, max(seqs), min(seqs), digest, now, *columns)
+        return self._db.execute("INSERT OR REPLACE INTO record VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)", record).lastrowid
+
+    def open_call(self) -> tuple[str, int, str] | None:
+        """The marked call whose outcome is not recorded yet, as it was given to ``record``."""
+        return self._db.execute("SELECT marker, number, probe FROM open_call").fetchone()
+
+    def close_call(self, *, has_ended: bool, is_cancelled: bool) -> None:
+        """Records the outcome of the open call. If it has neither ended nor is cancelled, its entries stay doubtful."""
+        (flags_before,) = self._db.execute("SELECT flags FROM open_call").fetchone()
+        with self._db:
+            for rowid, flags in json.loads(flags_before).items() if has_ended or is_cancelled else ():
+                new_flags = [_DONE] * len(flags) if has_ended else flags
+                self._db.execute("UPDATE record SET flags = ? WHERE rowid = ?", (json.dumps(new_flags), int(rowid)))
+            self._db.execute("DELETE FROM open_call")
 
     @property
     def has_db_dir(self) -> bool:
@@ -286,6 +350,9 @@ class Journal:
             self._db.commit()
             return
         oldest = min(self.read_outbox(entry, "SELECT min(seq) FROM litepost_outbox"), default=0)
+        # A replay may be followed by copies of the held events, whose originals come after its dead letter.
+        replayed = "SELECT min(seq) FROM litepost_dead WHERE replayed_as > max(seq, ?)"
+        oldest = min([oldest, *self.read_outbox(entry, replayed, (oldest - _MARGIN,))])
         has_aside = self.read_outbox(entry, "SELECT 1 FROM sqlite_master WHERE name = 'litepost_aside'")
         aside = self.read_outbox(entry, "SELECT seq FROM litepost_aside") if has_aside else []
         with self._db:

@@ -50,7 +50,8 @@ class Repair:
         for (entry, result), exists in zip(updates, await self._exist(rows), strict=True):
             # Many writers report 0 for every statement, so only another number is evidence.
             entry.done = result.get("rows_affected") == 1 if exists is None else exists
-            entry.doubtful = entry.doubtful or exists is None
+            if exists is None and not entry.done:
+                entry.doubtful, entry.is_in_doubt = True, entry.runs_at_most_once
 
     def _identity(self, entry: Entry) -> frozenset[str]:
         return entry.effect.identity(self._context.keys[entry.effect.shape.name], entry.args) or frozenset()
@@ -93,6 +94,11 @@ class Repair:
         taken = [entry for (entry, _), exists in zip(rows, await self._exist(rows), strict=True) if exists]
         self._free.update(entry for entry, _ in rows)
         return [(entry, conflicts[entry.effect.shape.name].error) for entry in taken]
+
+    async def conflicting(self, inserts: list[Entry]) -> list[Entry]:
+        """The INSERTs whose row exists already."""
+        rows = [(entry, key) for entry in inserts if (key := self._identity(entry))]
+        return [entry for (entry, _), exists in zip(rows, await self._exist(rows), strict=True) if exists]
 
     async def _exist(self, rows: list[tuple[Entry, frozenset[str]]]) -> list[bool | None]:
         """Whether each table has a row with the entry's values in the key; ``None`` if it cannot be asked."""

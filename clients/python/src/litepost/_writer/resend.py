@@ -1,7 +1,8 @@
 """Decides whether a call that failed by chance is made again, when, and in what size.
 
-Invariant: only statements that are harmless to repeat are resent, and only a few times in a row. After that, the
-failure is examined like any other, so that an outage is reported and a bad statement uses its attempts.
+Invariant: only a call that is harmless to repeat, or that the marker has cancelled, is resent, and only a few times in
+a row. After that, the failure is examined like any other, so that an outage is reported and a bad statement uses its
+attempts.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from typing import NamedTuple
 from .entry import Entry
 from .errors import bind_values, is_timeout, is_transient
 
-__all__ = ["Resend", "ResendPolicy"]
+__all__ = ["Resend", "ResendPolicy", "pause_after"]
 
 logger = logging.getLogger("litepost.writer")
 
@@ -27,6 +28,11 @@ _PAUSE_AFTER_TIMEOUT_S = 1.0
 _QUERY_PAUSE_STEP_S = 0.02
 _MAX_SUSPECTS = 10_000
 _LOG_EVERY_S = 60.0
+
+
+def pause_after(error: str) -> float:
+    """Seconds to wait after a call that has failed with this error."""
+    return _PAUSE_AFTER_TIMEOUT_S if is_timeout(error) else _PAUSE_S
 
 
 class Resend(NamedTuple):
@@ -87,10 +93,11 @@ class ResendPolicy:
         """Whether to spend a call before the resend. If every second call fails, a lookup takes each good one."""
         return self._calls.length > 0 and self._calls.length % 2 == 0
 
-    def after_failed_call(self, sent: list[Entry], error: str) -> Resend | None:
+    def after_failed_call(self, sent: list[Entry], error: str, is_cancelled: bool) -> Resend | None:
         """Counts an exception of the writer. ``None`` if the call is not simply sent again."""
         values = [value for entry in sent for value in bind_values(entry.args)]
-        if not is_transient(error, values) or not all(entry.is_harmless_to_repeat for entry in sent):
+        is_harmless = is_cancelled or all(entry.is_harmless_to_repeat for entry in sent)
+        if not is_transient(error, values) or not is_harmless:
             return None
 
         self._calls.extend()
@@ -110,7 +117,7 @@ class ResendPolicy:
             self._max_whole_size = len(sent) // 2
 
         self._log_resend(error)
-        return Resend(_PAUSE_AFTER_TIMEOUT_S if is_timeout(error) else _PAUSE_S, restarts_at_one)
+        return Resend(pause_after(error), restarts_at_one)
 
     def after_failed_query(self, error: str) -> float | None:
         """Counts an exception for our own statements. Returns the seconds before they are repeated, if they are."""

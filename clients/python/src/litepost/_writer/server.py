@@ -16,7 +16,7 @@ from .delivery import DESTINATION_DOWN, Delivery, Destination
 from .entry import Entry
 from .handover import Handover
 from .journal import Journal
-from .target import Target
+from .target import Outage, Target
 
 __all__ = ["LINE_LIMIT", "WriterServer", "read_hello"]
 
@@ -48,8 +48,15 @@ def _read_batch(line: bytes) -> tuple[int, list[Entry], dict[int, list[str]]]:
         message = json.loads(line, parse_int=lambda digits: int(digits) if len(digits) < 600 else [[]])
     events: list[dict[str, Any]] = message["events"]
     entries: list[Entry] = []
-    for part, (origin, count) in enumerate(message["parts"]):
-        entries += [Entry(event, origin, part) for event in events[len(entries) : len(entries) + count]]
+    part_details: list[dict[str, Any]] = message.get("details") or [{}] * len(message["parts"])
+    for part, ((origin, count), details) in enumerate(zip(message["parts"], part_details, strict=True)):
+        ordering: str = details.get("ordering", "key")
+        is_out_of_order: bool = details.get("out_of_order", False)
+        appended: set[int] = set(details.get("appended", ()))
+        entries += [
+            Entry(event, origin, part, ordering, is_out_of_order, event["seq"] in appended)
+            for event in events[len(entries) : len(entries) + count]
+        ]
 
     finished_tables: list[list[str]] = message.get("finished", [])
     return message["batch"], entries, dict(enumerate(finished_tables))
@@ -108,6 +115,11 @@ class WriterServer:
         async with self._busy, destination.journal.locked():
             if topic := handover.lost_topic(entries):
                 return {"unavailable": f"the table {topic} has moved to another writer; reload the configuration"}
+            try:
+                await destination.at_most_once.settle_open_call()
+            except Outage as outage:
+                return {"outcomes": [{"unavailable": str(outage), "code": DESTINATION_DOWN}] * len(entries)}
+
             handover.recall(entries)
             delivery = Delivery(destination, entries, finished_tables)
             outcomes = await delivery.run()

@@ -10,13 +10,37 @@ import asyncio
 import inspect
 import logging
 import re
+import sqlite3
 from collections.abc import Awaitable, Callable
 from typing import Any, NamedTuple
 
-from .errors import is_duplicate, is_outage, is_similar, is_statement_error, summary
+from .errors import (
+    is_definite,
+    is_duplicate,
+    is_outage,
+    is_similar,
+    is_statement_error,
+    is_unbindable,
+    is_unsent,
+    may_be_lost_answer,
+    may_hide_execution,
+    summary,
+)
 from .resend import ResendPolicy
 
-__all__ = ["Conflict", "Outage", "Raised", "Refused", "Result", "Target", "error_of", "integers", "logger"]
+__all__ = [
+    "FAILING_QUERY",
+    "Conflict",
+    "Outage",
+    "Raised",
+    "Refused",
+    "Result",
+    "Statement",
+    "Target",
+    "error_of",
+    "integers",
+    "logger",
+]
 
 logger = logging.getLogger("litepost.writer")
 
@@ -27,7 +51,11 @@ _SQLITE_CONFLICT = re.compile(r"unique constraint failed: ([^\s.]+)\.(\w+(?:, [^
 _NETWORK_ERRORS = (ConnectionError, TimeoutError, asyncio.TimeoutError)
 # Compared by name, so that the hosts of other writers need not import `litepost.compat`.
 _TURSO_WRITER = ("litepost.compat._turso", "TursoWriter")
-_FAILING_QUERY = "SELECT 1 FROM litepost_expected_to_be_missing"
+# The classes of the Python database API for errors that the database has answered.
+_REJECTIONS = frozenset(
+    ("IntegrityError", "ProgrammingError", "DataError", "NotSupportedError", "RaiseException", "RaiseError")
+)
+FAILING_QUERY = "SELECT 1 FROM litepost_expected_to_be_missing"
 # The columns of each unique key of a SQLite table. An expression has no name.
 _UNIQUE_KEYS = (
     "SELECT group_concat(name) FROM pragma_table_info(?) WHERE pk > 0 UNION ALL "
@@ -54,6 +82,17 @@ class Refused(Outage):
 
 class Raised(Exception):
     """``write_batch`` raised; any of its statements may have been executed."""
+
+    @property
+    def is_rejection(self) -> bool:
+        """Whether the database or its driver has refused a statement, which therefore had no effect."""
+        text = str(self)
+        if is_definite(text) or is_unbindable(text):
+            return True
+
+        classes = {base.__name__ for base in type(self.__cause__).__mro__}
+        is_database_error = isinstance(self.__cause__, sqlite3.Error) or not classes.isdisjoint(_REJECTIONS)
+        return is_database_error and not may_be_lost_answer(text)
 
 
 def error_of(result: Result) -> str:
@@ -87,6 +126,8 @@ class Target:
         """Whether a SELECT has ever succeeded."""
         self.raises: bool | None = None
         """Whether the writer raises for a bad statement; ``None`` until that is known."""
+        self.has_lost_answer = True
+        """Whether a call may have lost its answer since the last ``require_answer``."""
         self.reports_each = False
         """Whether the writer was seen to give each statement its own result, also after a failure."""
         self.conflicts: dict[str, Conflict] = {}
@@ -105,7 +146,7 @@ class Target:
         """Whether a bad statement may hide how far its call came. A query that fails shows it."""
         if self.raises is None:
             try:
-                (result,) = await self.write([(_FAILING_QUERY, [])])
+                (result,) = await self.write_with_repeats([(FAILING_QUERY, [])])
             except (Raised, Outage) as error:
                 # Anything else may be an outage, so the next batch asks again.
                 self.raises = is_statement_error(str(error)) or None
@@ -113,15 +154,32 @@ class Target:
                 self.raises = False if result.get("ok") or not is_outage(error_of(result)) else None
         return self.raises is not False
 
-    async def write(self, statements: list[Statement], *, stop_at_error: bool = False) -> list[Result]:
+    async def write(
+        self, statements: list[Statement], *, stop_at_error: bool = False, is_atomic: bool = False
+    ) -> list[Result]:
         """The results of the first statements: at least one, and no more than there are statements.
 
-        With ``stop_at_error``, the shipped ``TursoWriter`` executes nothing after a failure. Other writers ignore it.
+        With ``stop_at_error``, the shipped ``TursoWriter`` executes nothing after a failure. With ``is_atomic``, it
+        also undoes the statements before that. Other writers ignore both.
         """
+        try:
+            results = await self._call_writer(statements, stop_at_error, is_atomic)
+        except (Raised, Outage) as error:
+            self.has_lost_answer |= not (is_unsent(str(error)) or (isinstance(error, Raised) and error.is_rejection))
+            raise
+
+        self.has_lost_answer |= any(
+            may_hide_execution(result.get("error")) for result in results if not result.get("ok")
+        )
+        return results
+
+    async def _call_writer(self, statements: list[Statement], stop_at_error: bool, is_atomic: bool) -> list[Result]:
         count = len(statements)
         try:
-            if stop_at_error and self._can_stop_at_error:
-                answer: Any = self._writer._write_until_error(statements)
+            if is_atomic and self._can_stop_at_error:
+                answer: Any = self._writer._write_atomically(statements)
+            elif stop_at_error and self._can_stop_at_error:
+                answer = self._writer._write_until_error(statements)
             else:
                 answer = self._writer.write_batch(statements)
             if inspect.isawaitable(answer):
@@ -147,17 +205,18 @@ class Target:
 
         They are harmless to repeat, so a call that fails by chance is made again.
         """
-        return await self._collect_results(statements, self._write_with_repeats)
+        return await self._collect_results(statements, self.write_with_repeats)
 
     async def _send_probe(self, sql: str) -> Result:
         """As ``ask``, for a test of the connection. Its failure is the evidence, so it is not repeated."""
         (result,) = await self._collect_results([(sql, [])], self.write)
         return result
 
-    async def _write_with_repeats(self, statements: list[Statement]) -> list[Result]:
+    async def write_with_repeats(self, statements: list[Statement], *, stop_at_error: bool = False) -> list[Result]:
+        """As ``write``, for our own statements. A call that fails by chance is made again."""
         while True:
             try:
-                return await self.write(statements)
+                return await self.write(statements, stop_at_error=stop_at_error)
             except (Raised, Outage) as error:
                 if (pause_s := self.resends.after_failed_query(str(error))) is None:
                     raise
@@ -201,6 +260,25 @@ class Target:
             raise Outage(error)
         if is_refused:
             raise Refused(error)
+
+    async def require_answer(self, probe: str) -> bool:
+        """Whether ``probe``, a write that affects no row, succeeds. Raises ``Outage`` if it gets no answer."""
+        (result,) = await self.ask([(probe or "SELECT 1", [])])
+        if not result.get("ok"):
+            if may_hide_execution(result.get("error")):
+                raise Outage(error_of(result))
+            await self.rule_out_outage(error_of(result))
+        self.has_lost_answer = False
+        return bool(result.get("ok"))
+
+    async def refuses_writes(self, error: str, probe: str) -> bool:
+        """Whether ``error`` is the database's answer to every write like ``probe``, while queries succeed."""
+        try:
+            if not may_be_lost_answer(error):
+                await self.rule_out_outage(error, probe=probe)
+        except Outage as outage:
+            return isinstance(outage, Refused)
+        return False
 
     async def is_down(self, probe: str) -> bool:
         """Whether ``probe``, a write that affects no row, meets an outage. No statement has caused it then."""

@@ -66,6 +66,7 @@ def render(config: OutboxConfig, sockets: Mapping[str, Path]) -> str:
         sections[f"app.{app}"] = {
             "db_dir": str(directory(config, target)),
             "auto_schema": bool(config.auto_schema),
+            "resend_in_doubt": config.resend_in_doubt or None,
             "backoff_cap_minutes": config.backoff_cap_minutes,
             **{key: getattr(config, key) for key in _PACING if getattr(config, key) != getattr(OutboxConfig, key)},
         }

@@ -44,15 +44,24 @@ class TursoWriter:
 
     async def _write_until_error(self, statements: list[tuple[str, list[Any]]]) -> list[dict[str, Any]]:
         """As ``write_batch``, but executes nothing after a statement that fails. Only the writer's host calls it."""
-        steps: list[dict[str, Any]] = [{"stmt": _statement(sql, args)} for sql, args in statements]
-        for previous_index, step in enumerate(steps[1:]):
-            step["condition"] = {"type": "ok", "step": previous_index}
+        return await self._run_batch(_chained_steps(statements))
 
+    async def _write_atomically(self, statements: list[tuple[str, list[Any]]]) -> list[dict[str, Any]]:
+        """As ``_write_until_error``, in one transaction. If a statement fails, each result has its error."""
+        steps = _chained_steps([("BEGIN IMMEDIATE", []), *statements, ("COMMIT", [])])
+        is_uncommitted = {"type": "not", "cond": {"type": "ok", "step": len(steps) - 1}}
+        needs_rollback = {"type": "and", "conds": [{"type": "ok", "step": 0}, is_uncommitted]}
+
+        results = await self._run_batch([*steps, {"stmt": _statement("ROLLBACK", []), "condition": needs_rollback}])
+        failure = next((result for result in results if not result["ok"]), None)
+        return [failure] * len(statements) if failure else results[1:-1]
+
+    async def _run_batch(self, steps: list[dict[str, Any]]) -> list[dict[str, Any]]:
         answer, *_ = await asyncio.to_thread(self._execute, [{"type": "batch", "batch": {"steps": steps}}])
         if answer["type"] == "ok":
             return _step_results(answer["response"]["result"])
         if answer["error"].get("code") in _PARSE_ERRORS:
-            return [_failure(answer["error"])] * len(statements)
+            return [_failure(answer["error"])] * len(steps)
 
         # Any of the steps may have been committed, which a failed result would deny.
         raise RuntimeError(answer["error"]["message"])
@@ -79,6 +88,14 @@ class TursoWriter:
         timeout = _TIMEOUT_S + _TIMEOUT_PER_STATEMENT_S * sum(map(_count_statements, requests))
         with urllib.request.urlopen(request, timeout=timeout) as response:  # noqa: S310 - the scheme is checked
             return json.load(response)["results"]
+
+
+def _chained_steps(statements: list[tuple[str, list[Any]]]) -> list[dict[str, Any]]:
+    """Steps of which each runs only if the one before it has succeeded."""
+    steps: list[dict[str, Any]] = [{"stmt": _statement(sql, args)} for sql, args in statements]
+    for previous_index, step in enumerate(steps[1:]):
+        step["condition"] = {"type": "ok", "step": previous_index}
+    return steps
 
 
 def _count_statements(request: dict[str, Any]) -> int:

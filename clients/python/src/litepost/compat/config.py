@@ -89,6 +89,8 @@ class OutboxConfig:
     backoff_cap_minutes: int = 64
     drop_on_error: bool = False
     """Not sqloutbox's: True logs an event that cannot be written and drops it, as sqloutbox did. Not advised."""
+    resend_in_doubt: bool = False
+    """Not sqloutbox's: True sends an increment again after a lost answer, as sqloutbox did."""
 
     def __post_init__(self) -> None:
         if not isinstance(self.db_dir, Path):  # pyright: ignore[reportUnnecessaryIsInstance] - a str was accepted, too

@@ -39,6 +39,7 @@ _TUNING = (
     "max_pending",
     "max_batch_bytes",
     "backoff_cap_minutes",
+    "resend_in_doubt",
 )
 _APP = frozenset({"db_dir", "db", "drop_on_error", *_TUNING})
 _DB = frozenset(

@@ -90,6 +90,7 @@ fn statement_key(name: &str, route: &Route<'_>) -> Option<Finding> {
     let dedupe = policy::dedupe(&table.name, &levels);
     let is_built_in = route.target.writer_class.is_none();
     match name {
+        "resend_in_doubt" if is_built_in => Some(Finding::no_effect("it applies only to a writer_class", REMOVE_HINT)),
         "auto_schema" if is_built_in && table.level.delivery.auto_schema.is_some() => {
             (dedupe != Some(Dedupe::OutboxSeq)).then(|| {
                 Finding::no_effect(
