@@ -87,7 +87,7 @@ pub(crate) const INCIDENTS: [Incident; 7] = [
         keys: "max_attempts = 1",
         cause: |site| site.insert(-1),
         expected: Expected {
-            problems: &["dead_letters"],
+            problems: &["held", "dead_letters"],
             cause: "1 dead letter",
             alerts: &["LitepostDeadLetters"],
             logged: Some(("ERROR", "CHECK constraint failed")),

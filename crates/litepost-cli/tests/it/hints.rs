@@ -166,7 +166,7 @@ mod system {
         }
 
         let configure = |text: &str| {
-            let text = text.replace("['t']", "['t', 'u']");
+            let text = text.replace("['t']", if files[0].1 == "t" { "['t', 'u']" } else { "['u', 'v']" });
             project.write(config_name, format!("[app.shop]\nretain = '1h'\n{app_keys}\n{text}"));
         };
         let command = |arguments: &[&str]| {
@@ -203,7 +203,7 @@ mod system {
     #[test]
     fn a_skip_leaves_another_table_untouched() {
         for remedy in REMEDIES.iter().filter(|remedy| ["skip", "skip shop.copy --lost"].contains(&remedy.command)) {
-            check(remedy, "litepost.toml", "db_dir = 'data'", &[("data/t.db", "t"), ("data/u.db", "u")]);
+            check(remedy, "litepost.toml", "db_dir = 'data'", &[("data/u.db", "u"), ("data/v.db", "v")]);
         }
     }
 }

@@ -119,7 +119,7 @@ fn the_comments_beside_settings_start_in_one_column() {
 
         let columns: Vec<usize> =
             text.lines().filter_map(|line| Some(line.split_once("  # ")?.0.chars().count())).collect();
-        assert_eq!(columns, [columns[0]; 7], "{text}");
+        assert_eq!(columns, [columns[0]; 6], "{text}");
         assert!(!text.contains("SQL") && !text.contains("\"key\""), "{text}");
     }
 }

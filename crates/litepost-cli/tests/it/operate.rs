@@ -294,6 +294,7 @@ mod system {
     fn a_rewound_target_applies_a_replayed_letter_once() {
         for replayed_before in [true, false] {
             let place = shop();
+            place.write("litepost.toml", CONFIG.replace("retain", "on_dead = 'continue'\nretain"));
             let target = rusqlite::Connection::open(place.path("copy.db")).unwrap();
             let refuse =
                 "CREATE TRIGGER t BEFORE INSERT ON stock WHEN new.id = 2 BEGIN SELECT raise(ABORT, 'not yet'); END";
@@ -305,7 +306,7 @@ mod system {
             run();
             target.execute_batch("DROP TRIGGER t").unwrap();
             if replayed_before {
-                place.good(&["dead", "replay", "1"]);
+                place.good(&["dead", "replay", "1", "--out-of-order"]);
                 run();
             }
             target.execute_batch("CREATE TABLE log (id); CREATE TRIGGER l AFTER INSERT ON stock BEGIN INSERT INTO log VALUES (new.id); END; DELETE FROM stock").unwrap();

@@ -150,7 +150,7 @@ mod system {
         desk.config(
             "retain_rows = 300\ncleanup_every = 50\nlanes = 2",
             Some("topics = [\"stock\"]"),
-            Some("batch_size = 40\nretry = { first = \"1ms\", cap = \"5ms\", max_attempts = 2 }"),
+            Some("batch_size = 40\nretry = { first = \"1ms\", cap = \"5ms\", max_attempts = 2 }\non_dead = 'continue'"),
         );
         desk.statement("k", "INSERT INTO stock VALUES (?, 1)", &[-1]);
         let relay = desk.start();

@@ -8,7 +8,9 @@ use litepost_relay::remote::{self, RemoteLoss};
 use litepost_relay::rename::rename;
 use litepost_store::dead::DeadFilter;
 use litepost_store::lanes::DestinationFilter;
-use litepost_store::operations::{NewBody, Operation, OperationError, OperationScope, Operator, RewindTo};
+use litepost_store::operations::{
+    NewBody, Operation, OperationError, OperationScope, Operator, ReplayOptions, RewindTo,
+};
 use litepost_store::routing::is_taking_over;
 use litepost_store::{StoreError, clock};
 
@@ -170,12 +172,14 @@ fn resume(world: &World<'_>) {
     }
 }
 
-/// Resumes everything, and replays the dead letters of the configured destinations.
+/// Resumes everything, and replays the dead letters of the configured destinations, in order where it can.
 pub(crate) fn release_everything(world: &mut World<'_>) {
     let mut places: Vec<usize> = observe::note_dead_letters(world).into_iter().map(|(place, _)| place).collect();
     places.dedup();
     for slot in world.layout.with(Presence::Configured).into_iter().filter(|slot| places.contains(&place(*slot))) {
         operate(world, Step::Replay(slot));
+        let options = ReplayOptions { out_of_order: true, ..ReplayOptions::default() };
+        unless_refused(operator(world).replay_each(&open_letters(world, slot), options, drop));
     }
     note_releases(world, Step::Resume);
     resume(world);

@@ -91,15 +91,10 @@ fn an_original_and_its_clone_both_continue_if_they_share_only_dead_letters() {
     project.good(&["dead", "replay", "--destination", "shop.copy", "--config", clone]);
     project.good(&["run", "--until-idle", "--config", clone]);
     write(&project, &[("a", 4)]);
-    project.good(&["dead", "replay", "--destination", "shop.copy"]);
+    project.good(&["dead", "replay", "--destination", "shop.copy", "--out-of-order"]);
     run(&project);
     project.good(&["verify", "--remote"]);
-    assert_eq!((applied(&project), uncertain(&project)), ("2 3 1".into(), "4".into()));
-
-    // The replay went ahead of 4, and holds it while the clone may have applied that letter.
-    project.good(&["dead", "discard", "--destination", "shop.copy"]);
-    run(&project);
-    assert_eq!(applied(&project), "2 3 1 4");
+    assert_eq!((applied(&project), uncertain(&project)), ("2 3 1 4".into(), "4".into()));
 }
 
 mod system {

@@ -38,8 +38,9 @@ fn a_skipped_or_expired_statement_holds_nothing() {
     deliver(&project);
     set_balances(&project, &[(1, 10), (1, 11)]);
     project.good(&["skip", "shop.copy", "1"]);
-    set_balances(&project, &[(2, 20), (2, 21)]);
-    project.execute("shop.db", "UPDATE litepost_outbox SET expires_at = 1 WHERE seq = 3");
+    let expired = "INSERT INTO litepost_outbox (topic, key, type, payload, expires_at) VALUES ('wallets', '2', 'sql', '{}', 1700000000000)";
+    project.execute("shop.db", expired);
+    set_balances(&project, &[(2, 21)]);
 
     assert_eq!(deliver(&project), (0, vec![11, 21]));
 }

@@ -52,8 +52,25 @@ fn a_move_waits_for_a_paused_ledger_and_says_why() {
 }
 
 #[test]
-fn forget_is_refused_while_a_replay_is_pending() {
+fn a_replay_of_a_held_key_moves_with_its_table() {
     let (project, keys) = (recovery::shop(""), "retry = { max_attempts = 1 }");
+    configure(&project, keys, &["a"], &["b"], false);
+    recovery::target(&project, "INSERT INTO bad VALUES (1)");
+    write(&project, &[("b", "k", 1), ("b", "k", 2)]);
+    run(&project);
+    recovery::target(&project, "DELETE FROM bad");
+    route(&project, keys, &["a", "b"]);
+    run(&project);
+
+    project.good(&["dead", "replay", "--destination", "shop.second"]);
+    run(&project);
+    project.good(&["forget", "shop.second"]);
+    assert_eq!(recovery::applied(&project), "1 2");
+}
+
+#[test]
+fn forget_is_refused_while_a_replay_is_pending() {
+    let (project, keys) = (recovery::shop(""), "retry = { max_attempts = 1 }\non_dead = 'continue'");
     configure(&project, keys, &["a"], &["b"], false);
     recovery::target(&project, "INSERT INTO bad VALUES (1)");
     write(&project, &[("b", "k", 1)]);

@@ -21,7 +21,7 @@ async fn children_wait_for_a_held_parent(target: Target, lanes: u32) {
     );
     desk.until("all behind the parent are held", |d| d.number(held) == 8 && d.text(dead) == "1").await;
     target.sql("ALTER TABLE parent ADD COLUMN added int");
-    desk.until("nothing is held", |d| d.number("SELECT count(*) FROM litepost_blocked") == 0).await;
+    desk.until("nothing waits", |d| d.number("SELECT total(waiting) > 0 FROM litepost_blocked") == 0).await;
     relay.stop().await;
     let letters = desk.text("SELECT coalesce(group_concat(seq || ': ' || error, char(10)), '') FROM litepost_dead");
     assert_eq!(target.rows("SELECT id FROM stock ORDER BY id"), "1 2 3 4 5 6", "dead letters:\n{letters}");

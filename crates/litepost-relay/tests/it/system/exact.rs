@@ -6,7 +6,7 @@ use mysql_async::prelude::Queryable as _;
 use crate::desk::Desk;
 use crate::targets::Target;
 
-const ONCE: &str = "retry = { first = '5ms', cap = '20ms', max_attempts = 1 }";
+const ONCE: &str = "retry = { first = '5ms', cap = '20ms', max_attempts = 1 }\non_dead = 'continue'";
 
 fn text(text: &str) -> BindValue {
     BindValue::Text(text.into())

@@ -261,8 +261,8 @@ async fn what_cannot_be_rewritten_is_a_dead_letter_and_the_ledger_takes_it() {
     assert_eq!(number(&target, "SELECT count(*) FROM stock"), 0);
     // The same with the ledger, as this table's own setting.
     sqlite(&desk, "tables = [{ name = \"stock\", dedupe = \"ledger\" }]\ndedupe = \"outbox_seq\"");
-    desk.statement("a", several, &[]);
-    desk.statement("b", selecting, &[]);
+    desk.statement("c", several, &[]);
+    desk.statement("d", selecting, &[]);
     desk.drain_everything().await;
     assert_eq!(number(&target, "SELECT count(*) FROM stock"), 2);
 }

@@ -24,7 +24,9 @@ fn desk_with(target: &Target, keys: &str, ms: u32, connection: &str) -> Desk {
     target.sql("CREATE TABLE stock (id int PRIMARY KEY, n int)");
     target.sql("INSERT INTO stock VALUES (1, 0), (2, 0), (3, 0)");
     let batch = if target.kind() == "sqlite" { String::new() } else { format!(", batch_timeout_ms = {}", ms + 500) };
-    let keys = format!("timeout = '{ms}ms'\nretry = {{ first = '5ms', cap = '20ms', max_attempts = 1 }}\n{keys}");
+    let keys = format!(
+        "timeout = '{ms}ms'\nretry = {{ first = '5ms', cap = '20ms', max_attempts = 1 }}\non_dead = 'continue'\n{keys}"
+    );
     let desk = Desk::new();
     target.config_with(&desk, &keys, &format!("{connection}{batch}"));
     desk
