@@ -86,6 +86,15 @@ impl NamedTables for DestinationTables {
         }
         other_tables
     }
+
+    fn only_inserts(&self, event: &Event) -> bool {
+        let statement = serde_json::from_str::<StatementText<'_>>(event.payload.as_str().unwrap_or_default());
+        let sql: String = statement.and_then(|text| serde_json::from_str(text.sql.get())).unwrap_or_default();
+
+        let tokens = lexer::scan(&sql);
+        let has_word = |word| tokens.iter().any(|(_, token)| token.is(word));
+        has_word("INSERT") && !["UPDATE", "REPLACE", "DELETE"].into_iter().any(has_word)
+    }
 }
 
 /// The identifiers of `sql`, without the columns that an INSERT lists and those before `=`.

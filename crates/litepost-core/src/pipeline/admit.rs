@@ -143,7 +143,7 @@ impl Pipeline {
             return true;
         }
         self.blocked.wait(&line, event.seq, known, now);
-        self.blocked.note_first_event(&line, event);
+        self.note_blocked_event(&line, event);
         if !known {
             self.mark_passed(event.seq);
             self.save_line(&line, now.mono);

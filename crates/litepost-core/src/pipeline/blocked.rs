@@ -9,6 +9,7 @@ use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 
+use super::named_tables::is_waiting;
 use super::repair::EarlyRetry;
 use super::retry_turns::has_foreign_key_error;
 use super::types::{BlockedGroup, BlockedState};
@@ -37,6 +38,8 @@ pub(super) struct BlockedEntry {
     longest_ms: i64,
     /// The topic of a key's first event, once that has been rejected.
     first_topic: Option<Arc<str>>,
+    /// The other tables that a table's waiting statements name.
+    named_tables: BTreeSet<Arc<str>>,
     /// Its place in [`BlockedGroups::obstacles`].
     obstacle: Option<(Arc<str>, Seq)>,
 }
@@ -54,6 +57,7 @@ impl BlockedEntry {
             follows,
             longest_ms,
             first_topic: None,
+            named_tables: BTreeSet::new(),
             obstacle: None,
         }
     }
@@ -63,11 +67,16 @@ impl BlockedEntry {
         let is_rejected = self.row.state == BlockedState::Backoff && !has_foreign_key_error(&self.row);
         let is_catching_up = self.row.state == BlockedState::Releasing;
         match group.kind {
-            _ if self.waiting.is_empty() => None,
-            OrderingGroupKind::Topic if is_rejected || is_catching_up => Some(Arc::from(&*group.name)),
-            OrderingGroupKind::Key if is_rejected => self.first_topic.clone(),
-            _ => None,
+            _ if self.waiting.is_empty() || !(is_rejected || is_catching_up) => None,
+            OrderingGroupKind::Topic => Some(Arc::from(&*group.name)),
+            OrderingGroupKind::Key => self.first_topic.clone(),
+            OrderingGroupKind::Event => None,
         }
+    }
+
+    /// Whether it has an event before `seq`, besides its first `sent_count`.
+    fn has_unsent_before(&self, seq: Seq, sent_count: Option<&usize>) -> bool {
+        self.waiting.get(sent_count.copied().unwrap_or(0)).is_some_and(|unsent_seq| *unsent_seq < seq)
     }
 
     /// Its events that may be sent when the cursor is at `acked`, oldest first.
@@ -86,6 +95,8 @@ pub(super) struct BlockedGroups {
     skips: BTreeSet<Seq>,
     /// The groups that statements may have to wait for, by table and first position. See [`super::named_tables`].
     obstacles: Option<BTreeMap<(Arc<str>, Seq), OrderingGroup>>,
+    /// The groups that have [`BlockedEntry::named_tables`].
+    readers: BTreeSet<OrderingGroup>,
 }
 
 impl BlockedGroups {
@@ -222,6 +233,7 @@ impl BlockedGroups {
         if let Some((obstacles, place)) = self.obstacles.as_mut().zip(entry.obstacle.as_ref()) {
             obstacles.remove(place);
         }
+        self.readers.remove(line);
         Some(entry)
     }
 
@@ -234,17 +246,47 @@ impl BlockedGroups {
         self.obstacles.as_ref().is_some_and(|obstacles| !obstacles.is_empty())
     }
 
+    pub(super) fn has_readers(&self) -> bool {
+        !self.readers.is_empty()
+    }
+
+    fn obstacles_before(&self, table: &Arc<str>, seq: Seq) -> impl Iterator<Item = (&OrderingGroup, &BlockedEntry)> {
+        let earlier_places = (Arc::clone(table), Seq::ZERO)..(Arc::clone(table), seq);
+        let groups = self.obstacles.iter().flat_map(move |obstacles| obstacles.range(earlier_places.clone()));
+        groups.map(|(_, group)| (group, &self.lines[group]))
+    }
+
     /// Whether a statement at `seq` must wait for `table`. The first events of a group, by `sent_counts`, precede it anyway.
     pub(super) fn is_obstacle(&self, table: &Arc<str>, seq: Seq, sent_counts: &HashMap<OrderingGroup, usize>) -> bool {
-        let earlier_places = (Arc::clone(table), Seq::ZERO)..(Arc::clone(table), seq);
-        let mut earlier_groups = self.obstacles.iter().flat_map(|obstacles| obstacles.range(earlier_places.clone()));
+        self.obstacles_before(table, seq).any(|(group, entry)| entry.has_unsent_before(seq, sent_counts.get(group)))
+    }
 
-        earlier_groups.any(|(_, group)| match sent_counts.get(group) {
-            None => true,
-            // Only the first event of a key is known to be of this table.
-            Some(_) if group.kind == OrderingGroupKind::Key => false,
-            Some(&count) => self.lines[group].waiting.get(count).is_some_and(|unsent_seq| *unsent_seq < seq),
-        })
+    /// Whether `table` has a statement before `seq` that is not about to be sent.
+    pub(super) fn is_stuck_before(&self, table: &Arc<str>, seq: Seq) -> bool {
+        self.obstacles_before(table, seq).any(|(_, entry)| entry.row.state == BlockedState::Backoff)
+    }
+
+    /// Another table whose statements name that of `event`, and are delayed although none of them is rejected.
+    pub(super) fn find_earlier_reader(
+        &self,
+        event: &Event,
+        sent_counts: &HashMap<OrderingGroup, usize>,
+    ) -> Option<Arc<str>> {
+        let is_earlier_reader = |group: &&OrderingGroup| {
+            let entry = &self.lines[*group];
+            (entry.row.state == BlockedState::Releasing || is_waiting(&entry.row))
+                && entry.named_tables.contains(&event.topic)
+                && entry.has_unsent_before(event.seq, sent_counts.get(*group))
+        };
+        self.readers.iter().find(is_earlier_reader).map(|group| Arc::from(&*group.name))
+    }
+
+    /// Remembers the tables that a waiting statement of a table's group names.
+    pub(super) fn note_named_tables(&mut self, group: &OrderingGroup, tables: &[Arc<str>]) {
+        if let Some(entry) = self.lines.get_mut(group).filter(|_| !tables.is_empty()) {
+            entry.named_tables.extend(tables.iter().cloned());
+            self.readers.insert(group.clone());
+        }
     }
 
     /// Remembers the topic of `event`, if it is the first of a blocked key.

@@ -1,8 +1,10 @@
 //! Makes a statement without a key wait for an older, rejected statement of a table that it names.
 //!
-//! The waiting statement blocks its own table, which the statements that name that one then wait for. Invariants: a statement
-//! waits only for older ones, so no two wait for each other; one that the destination may have applied never waits, because a
-//! ledger would not recognise it out of order.
+//! The waiting statement blocks its own table, which the statements that name that one then wait for. So do the later statements
+//! of the tables that it names, which would change what it reads. They all catch up together, in the order of the log.
+//!
+//! Invariants: a statement waits only for older ones, so no two wait for each other; one that the destination may have applied never
+//! waits, because a ledger would not recognise it out of order.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt::Debug;
@@ -17,13 +19,18 @@ use crate::{ClockReading, Event, EventRef, OrderingGroup, OrderingGroupKind, Out
 pub trait NamedTables: Debug + Send + Sync {
     /// The destination's other tables that the statement of `event` names.
     fn of(&self, event: &Event) -> Arc<[Arc<str>]>;
+
+    /// Whether the statement of `event` changes no row that exists.
+    fn only_inserts(&self, event: &Event) -> bool;
 }
 
 #[derive(Debug, Default)]
 pub(super) struct TableWaits {
     named_tables: Option<Arc<dyn NamedTables>>,
-    /// The table that each waiting group waits for.
-    awaited_tables: BTreeMap<OrderingGroup, Arc<str>>,
+    /// The groups that wait for each table, by their first positions.
+    waiting_groups: BTreeMap<Arc<str>, BTreeMap<Seq, OrderingGroup>>,
+    /// The groups that have waited, and are catching up.
+    released_groups: Vec<OrderingGroup>,
     /// Events up to this position were sent in order, and may have been applied without an answer.
     unanswered_through: Seq,
 }
@@ -48,8 +55,9 @@ impl Pipeline {
         self.table_waits.named_tables = Some(named_tables);
         self.blocked.index_obstacles();
 
-        // The awaited table is not stored, so these groups find it again.
-        for group in self.blocked.matching(|entry| is_waiting(&entry.row)) {
+        // The awaited table is not stored, so these groups find it again. A new configuration may have decided the cascades.
+        let has_undecided_cascade = |row: &BlockedGroup| is_in_backoff_with(row, OperatorDecisions::UNDECIDED_CASCADE);
+        for group in self.blocked.matching(|entry| is_waiting(&entry.row) || has_undecided_cascade(&entry.row)) {
             self.end_table_wait(&group, now);
         }
     }
@@ -63,13 +71,43 @@ impl Pipeline {
     ) -> Option<Arc<str>> {
         let named_tables = self.table_waits.named_tables.as_ref().filter(|_| self.blocked.has_obstacles())?;
         let is_unanswered = order == DeliveryOrder::InOrder && event.seq <= self.table_waits.unanswered_through;
-        let has_own_order = event.key.is_some() || event.deliver_after.is_some();
-        if has_own_order || is_unanswered || is_applied(event, order, &self.applied) {
+        if event.deliver_after.is_some() || is_unanswered || is_applied(event, order, &self.applied) {
             return None;
         }
 
-        let tables = named_tables.of(event);
-        tables.iter().find(|table| self.blocked.is_obstacle(table, event.seq, sent_counts)).cloned()
+        let earlier_reader = self.blocked.find_earlier_reader(event, sent_counts);
+        if event.key.is_some() {
+            // One rejected key must not stop the new rows of its table.
+            return earlier_reader.filter(|_| !named_tables.only_inserts(event));
+        }
+        let is_obstacle = |table: &&Arc<str>| self.blocked.is_obstacle(table, event.seq, sent_counts);
+        named_tables.of(event).iter().find(is_obstacle).cloned().or(earlier_reader)
+    }
+
+    /// Remembers what other statements need to know of `event`, which waits in the blocked `group`.
+    pub(super) fn note_blocked_event(&mut self, group: &OrderingGroup, event: &Event) {
+        let Some(named_tables) = &self.table_waits.named_tables else { return };
+
+        self.blocked.note_first_event(group, event);
+        if event.key.is_none() && group.kind == OrderingGroupKind::Topic {
+            self.blocked.note_named_tables(group, &named_tables.of(event));
+        }
+    }
+
+    /// Whether the group catches up together with others, in the order of the log.
+    pub(super) fn catches_up_in_order(&self, group: &OrderingGroup) -> bool {
+        let is_related = group.kind == OrderingGroupKind::Topic || self.blocked.has_readers();
+        self.table_waits.named_tables.is_some()
+            && is_related
+            && self.blocked.get(group).is_some_and(|entry| entry.row.state == BlockedState::Releasing)
+    }
+
+    /// The last position among the oldest `limit` events of those of the `due` groups.
+    pub(super) fn catch_up_limit(&self, due: &[OrderingGroup], limit: usize) -> Seq {
+        let entries =
+            due.iter().filter(|group| self.catches_up_in_order(group)).filter_map(|group| self.blocked.get(group));
+        let mut seqs: Vec<Seq> = entries.flat_map(|entry| entry.ready(self.acked).take(limit)).collect();
+        if seqs.len() < limit { Seq(i64::MAX) } else { *seqs.select_nth_unstable(limit - 1).1 }
     }
 
     /// The number of events at the head of a slot's queue that can share a delivery without passing an awaited table.
@@ -99,7 +137,7 @@ impl Pipeline {
             state: BlockedState::Backoff,
             attempts: 0,
             error_code: Some(OperatorDecisions::WAITING_FOR_TABLE.to_owned()),
-            error: Some(format!("waits for an earlier statement of the table {table}, which it names")),
+            error: Some(format!("waits for an earlier statement of the table {table}")),
             blocked_at: now.wall,
             next_attempt: now.wall.plus(max_delay_ms),
         };
@@ -116,24 +154,41 @@ impl Pipeline {
         }
 
         self.save_line(&group, now.mono);
-        self.table_waits.awaited_tables.insert(group, table);
+        self.note_blocked_event(&group, event);
+        self.table_waits.waiting_groups.entry(table).or_default().insert(event.seq, group);
     }
 
-    /// Releases the groups whose awaited tables have caught up with them.
+    /// Releases the oldest groups whose awaited tables are no longer stuck: no more than one fetch can take together.
     pub(super) fn end_finished_table_waits(&mut self, now: ClockReading) {
-        for (group, table) in std::mem::take(&mut self.table_waits.awaited_tables) {
-            let Some(entry) = self.blocked.get(&group).filter(|entry| is_waiting(&entry.row)) else { continue };
+        if self.table_waits.waiting_groups.is_empty() {
+            return;
+        }
 
-            if self.blocked.is_obstacle(&table, entry.row.first, &HashMap::new()) {
-                self.table_waits.awaited_tables.insert(group, table);
-            } else {
+        let TableWaits { waiting_groups, released_groups, .. } = &mut self.table_waits;
+        let (mut waiting_groups, mut released_groups) =
+            (std::mem::take(waiting_groups), std::mem::take(released_groups));
+        released_groups
+            .retain(|group| self.blocked.get(group).is_some_and(|entry| entry.row.state == BlockedState::Releasing));
+
+        while released_groups.len() <= self.config.batch_events / 2 {
+            let oldest_waits =
+                waiting_groups.iter_mut().filter_map(|(table, groups)| Some((table, groups.first_entry()?)));
+            let finished_waits = oldest_waits.filter(|(table, wait)| !self.blocked.is_stuck_before(table, *wait.key()));
+            let Some((_, wait)) = finished_waits.min_by_key(|(_, wait)| *wait.key()) else { break };
+
+            let (first_seq, group) = wait.remove_entry();
+            if self.blocked.get(&group).is_some_and(|entry| is_waiting(&entry.row) && entry.row.first == first_seq) {
                 self.end_table_wait(&group, now);
+                released_groups.push(group);
             }
         }
+
+        waiting_groups.retain(|_, groups| !groups.is_empty());
+        self.table_waits.waiting_groups = waiting_groups;
+        self.table_waits.released_groups = released_groups;
     }
 
     fn end_table_wait(&mut self, group: &OrderingGroup, now: ClockReading) {
-        debug_assert_eq!(group.kind, OrderingGroupKind::Topic, "only statements without a key wait");
         self.blocked.update(group, now, self.config.retry.longest_ms(), |entry| {
             entry.row.state = BlockedState::Releasing;
             entry.row.error_code = None;
@@ -143,6 +198,10 @@ impl Pipeline {
     }
 }
 
-fn is_waiting(row: &BlockedGroup) -> bool {
-    row.state == BlockedState::Backoff && row.error_code.as_deref() == Some(OperatorDecisions::WAITING_FOR_TABLE)
+pub(super) fn is_waiting(row: &BlockedGroup) -> bool {
+    is_in_backoff_with(row, OperatorDecisions::WAITING_FOR_TABLE)
+}
+
+fn is_in_backoff_with(row: &BlockedGroup, error_code: &str) -> bool {
+    row.state == BlockedState::Backoff && row.error_code.as_deref() == Some(error_code)
 }

@@ -423,6 +423,7 @@ impl Pipeline {
         let share =
             if self.limits_blocked_groups_to_one_event() { 1 } else { (limit / due.len().max(1)).max(RELEASE_AT_ONCE) };
         let has_ledger = self.config.watermark && self.config.statements_only;
+        let catch_up_limit = self.catch_up_limit(&due, limit);
         let (skips, acked) = (&self.decisions.skips, self.acked);
         for line in due {
             if asked.len() >= limit {
@@ -433,6 +434,7 @@ impl Pipeline {
             if aside && !asked.is_empty() {
                 continue;
             }
+            let is_in_log_order = share > 1 && self.catches_up_in_order(&line);
             self.blocked.update(&line, now, longest, |entry| {
                 // The wall clock may have been set back since the timer was armed.
                 let skipped = entry.waiting.front().is_some_and(|&first| skips.contains(&first));
@@ -440,6 +442,9 @@ impl Pipeline {
                     return;
                 }
                 let most = match entry.row.state {
+                    BlockedState::Releasing if is_in_log_order => {
+                        entry.ready(acked).take_while(|seq| *seq <= catch_up_limit).count()
+                    }
                     BlockedState::Releasing => share,
                     BlockedState::Backoff if has_ledger && has_foreign_key_error(&entry.row) => RELEASE_AT_ONCE,
                     _ => 1,

@@ -69,7 +69,7 @@ impl Pipeline {
         };
         let hold = matches!(verdict, RejectionAction::Again { hold: true, .. });
         self.blocked.add(line, row, waiting, now, longest);
-        self.blocked.note_first_event(line, event);
+        self.note_blocked_event(line, event);
         if hold {
             self.blocked.update(line, now, longest, |entry| {
                 entry.holds = 1;
@@ -129,7 +129,7 @@ impl Pipeline {
                 RejectionAction::Dead(_) => row = Some(entry.row.clone()),
             }
         });
-        self.blocked.note_first_event(line, event);
+        self.note_blocked_event(line, event);
         let (Some(row), RejectionAction::Dead(reason), true) = (row, verdict, dead) else {
             return;
         };

@@ -153,6 +153,8 @@ impl OperatorDecisions {
 
     /// The `error_code` of a table whose next statement names another table, and waits for an earlier statement of that.
     pub const WAITING_FOR_TABLE: &'static str = "waiting_for_table";
+    /// The error code of a statement that waits until the configuration says whether foreign keys cascade.
+    pub const UNDECIDED_CASCADE: &'static str = "foreign_keys";
 
     /// Whether `event` waits until an operator resumes its topic or key.
     #[must_use]

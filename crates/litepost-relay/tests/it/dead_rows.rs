@@ -1,6 +1,6 @@
 //! A statement without a key follows a dead letter for its row, in every database.
 
-use litepost_core::BindValue;
+use litepost_core::{BindValue, Seq};
 use litepost_store::dead::DeadFilter;
 
 use crate::desk::Desk;
@@ -84,7 +84,28 @@ async fn the_duplicate_of_a_live_row_stops_nothing(target: &Target) {
     assert_eq!((open_letters(&desk), rows(target)), ("2".into(), "1|b|2".into()));
 }
 
+/// Each of these misses the row of the dead INSERT, and the first also matches a live one.
+async fn other_forms_follow_too(target: &Target) {
+    let upsert = match target {
+        Target::MariaDb(_) => "INSERT INTO stock VALUES (1, 1, 'a', 5) ON DUPLICATE KEY UPDATE n = n + 5",
+        _ => "INSERT INTO stock VALUES (1, 1, 'a', 5) ON CONFLICT (shop, id) DO UPDATE SET n = stock.n + 5",
+    };
+    for (sql, expected) in [
+        ("DELETE FROM stock WHERE n = 1", ""),
+        ("DELETE FROM stock WHERE shop = 1 AND id IN (1, 7)", "2|b|1"),
+        (upsert, "1|a|6 2|b|1"),
+    ] {
+        let mut desk = shop(target, "");
+        write(&mut desk, &[DEAD_INSERT, ("INSERT INTO stock VALUES (1, 2, 'b', 1)", &[]), (sql, &[])]);
+        desk.drain_everything().await;
+
+        repair_and_replay(target, &desk).await;
+        assert_eq!(rows(target), expected, "{sql}");
+    }
+}
+
 async fn all(target: Target) {
+    other_forms_follow_too(&target).await;
     one_replay_gives_the_right_rows(&target).await;
     the_duplicate_of_a_live_row_stops_nothing(&target).await;
 }
@@ -100,6 +121,36 @@ async fn in_sqlite() {
 #[tokio::test(flavor = "multi_thread")]
 async fn in_libsql() {
     all(Target::libsql()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_replay_of_a_letter_brings_its_followers_and_those_that_were_pending() {
+    let target = Target::sqlite();
+    let mut desk = shop(&target, "");
+    let double: (&str, &[i64]) = ("UPDATE stock SET n = n * 2 + 1 WHERE shop = 1 AND id = 1", &[]);
+    write(&mut desk, &[DEAD_INSERT, ITS_UPDATE]);
+    desk.drain_everything().await;
+    write(&mut desk, &[double]);
+
+    target.sql("DELETE FROM stock WHERE id >= 98");
+    operator(&desk.path("shop.db")).replay(&DeadFilter { ids: vec![1], ..DeadFilter::default() }).unwrap();
+    write(&mut desk, &[double]);
+    desk.drain_everything().await;
+    assert_eq!((open_letters(&desk), rows(&target)), (String::new(), "1|a|11".into()));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_update_follows_a_rejected_insert_that_was_skipped() {
+    let target = Target::sqlite();
+    let mut desk = shop(&target, "");
+    target.config(&desk, "");
+    write(&mut desk, &[DEAD_INSERT, ITS_UPDATE]);
+    desk.drain().await;
+
+    operator(&desk.path("shop.db")).skip("shop.copy", &[Seq(1)]).unwrap();
+    desk.drain_everything().await;
+    repair_and_replay(&target, &desk).await;
+    assert_eq!(rows(&target), "1|a|2");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,7 +1,7 @@
 //! With default settings, a SQL destination ends with the rows that its statements give when they run once, in commit order.
 //!
 //! One table has keys and the other has none. Both get INSERTs, UPDATEs and DELETEs for a few ids, among rejections, outages and kills.
-//! A run ends with a repair and one plain replay.
+//! A run ends with a repair and one plain replay. In some runs, the statements of a third table read those rows.
 
 mod target;
 
@@ -27,7 +27,8 @@ use crate::places::Places;
 use crate::relays::{Background, runtime};
 
 /// The statements of the first one have their row's id as their key.
-const TABLES: [&str; 2] = ["wallets", "orders"];
+const TABLES: [&str; 3] = ["wallets", "orders", "totals"];
+const TOTALS: usize = 2;
 const IDS: u64 = 4;
 /// The destination of [`Places`] whose faults are used.
 const SLOT: usize = 5;
@@ -46,6 +47,8 @@ pub(crate) enum Change {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Step {
     Write(usize, i64, Change),
+    /// Copies the row's value into a new total, if the row exists.
+    Read(usize, i64),
     Reject(usize, i64, Change),
     Outage,
     LoseAnswer,
@@ -69,10 +72,12 @@ impl StatementPlan {
         let mut chance = SeededRng(seed);
         let mut below = |limit: u64| usize::try_from(chance.below(limit)).unwrap();
 
+        let has_reads = seed % 3 == 2;
         let next_step = |_| {
             let (table, id) = (below(2), i64::try_from(below(IDS)).unwrap());
             let change = [Change::Insert, Change::Insert, Change::Update, Change::Delete][below(4)];
             match below(100) {
+                0..18 if has_reads => Step::Read(table, id),
                 0..58 => Step::Write(table, id, change),
                 58..72 => Step::Reject(table, id, change),
                 72..80 => [Outage, LoseAnswer, Repair, Repair, Repair][below(5)],
@@ -97,6 +102,8 @@ impl Runnable for StatementPlan {
 
     fn run(&self, folder: &Path, outbox: Outbox, server: Option<&Postgres>) {
         let mut shop = Shop::new(folder, outbox, server);
+        // Nothing waits for a dead letter of another table.
+        shop.retries_forever = self.0.iter().any(|step| matches!(step, Step::Read(..)));
         self.0.iter().for_each(|step| shop.take(*step));
 
         shop.take(Step::Repair);
@@ -118,7 +125,8 @@ struct Shop<'a> {
     target: Target<'a>,
     faults: Places,
     /// For each table, the value of each id.
-    expected_rows: [BTreeMap<i64, i64>; 2],
+    expected_rows: [BTreeMap<i64, i64>; 3],
+    retries_forever: bool,
     written_count: i64,
 }
 
@@ -133,8 +141,16 @@ impl<'a> Shop<'a> {
         std::fs::write(folder.join("litepost.toml"), config).unwrap();
 
         let faults = Places::new(folder);
-        let mut shop =
-            Self { relay: None, folder, outbox, target, faults, expected_rows: Default::default(), written_count: 0 };
+        let mut shop = Self {
+            relay: None,
+            folder,
+            outbox,
+            target,
+            faults,
+            expected_rows: Default::default(),
+            retries_forever: false,
+            written_count: 0,
+        };
         shop.take(Step::Drain);
         shop
     }
@@ -142,6 +158,7 @@ impl<'a> Shop<'a> {
     fn take(&mut self, step: Step) {
         match step {
             Step::Write(table, id, change) => self.write(table, id, change),
+            Step::Read(table, id) => self.read(table, id),
             Step::Reject(table, id, change) => self.target.reject(TABLES[table], id, change),
             Step::Outage => self.faults.state(SLOT).is_down = true,
             Step::LoseAnswer => self.faults.state(SLOT).loses_answer = true,
@@ -189,14 +206,31 @@ impl<'a> Shop<'a> {
             }
         };
 
-        let key = if table == 0 { format!("'{id}'") } else { "NULL".to_owned() };
+        self.enqueue(table, (table == 0).then_some(id), &sql, &args);
+    }
+
+    fn read(&mut self, table: usize, id: i64) {
+        let Some(&value) = self.expected_rows[table].get(&id) else { return };
+        self.written_count += 1;
+        self.expected_rows[TOTALS].insert(self.written_count, value);
+
+        let sql = format!(
+            "INSERT INTO totals (id, value) SELECT CAST(? AS bigint), value FROM {} WHERE id = ?",
+            TABLES[table]
+        );
+        self.enqueue(TOTALS, None, &sql, &[self.written_count, id]);
+    }
+
+    fn enqueue(&self, table: usize, key: Option<i64>, sql: &str, args: &[i64]) {
+        let key = key.map_or("NULL".to_owned(), |id| format!("'{id}'"));
         let payload = json!({ "sql": sql, "args": args });
         self.outbox.execute(&format!(
-            "INSERT INTO litepost_outbox (topic, key, type, payload) VALUES ('{name}', {key}, 'sql', '{payload}')"
+            "INSERT INTO litepost_outbox (topic, key, type, payload) VALUES ('{}', {key}, 'sql', '{payload}')",
+            TABLES[table]
         ));
     }
 
-    /// Only the delays differ from the defaults.
+    /// Only the delays differ from the defaults, and the attempts if it `retries_forever`.
     fn relay_config(&self, saves_late: bool) -> RelayConfig {
         let mut config = Config::load(&self.folder.join("litepost.toml"), LoadPurpose::Deliver).unwrap().relay();
         let destination = &mut config.sources[0].destinations[0];
@@ -204,6 +238,10 @@ impl<'a> Shop<'a> {
 
         let pipeline = &mut destination.pipeline;
         pipeline.retry = RetryPolicy { first_ms: 1, cap_ms: 1, ..pipeline.retry };
+        if self.retries_forever {
+            // A drain ends only when no retry is due.
+            pipeline.retry = RetryPolicy { first_ms: 400, cap_ms: 400, max_attempts: None, ..pipeline.retry };
+        }
         pipeline.breaker = BreakerPolicy { first_ms: 2, cap_ms: 10 };
         if saves_late {
             (pipeline.save_after_ms, pipeline.save_idle_ms, pipeline.save_pause_ms) = (60_000, 60_000, 60_000);
@@ -227,7 +265,7 @@ impl<'a> Shop<'a> {
     /// Drains until only dead letters, and the events that they hold, are left.
     fn deliver_all_but_held(&mut self) {
         let mut outcomes = Vec::new();
-        for _ in 0..20 {
+        for _ in 0..60 {
             outcomes = self.drain();
             let store = self.outbox.location.store();
             let status = store.read(|state| litepost_store::status::read(state, clock::wall())).unwrap();

@@ -38,6 +38,8 @@ pub enum RowChange {
         rows: Vec<Vec<Option<RowValue>>>,
         /// Whether it changes a row that exists already.
         is_upsert: bool,
+        /// Whether it succeeds if the row exists.
+        accepts_conflict: bool,
     },
     /// An UPDATE, with the columns that it sets to a value.
     Update(RowConditions, Vec<ColumnValue>),
@@ -48,8 +50,10 @@ pub enum RowChange {
 /// The equalities that a WHERE clause requires.
 #[derive(Debug, PartialEq)]
 pub struct RowConditions {
-    /// At least one.
+    /// Those that every row satisfies.
     pub equalities: Vec<ColumnValue>,
+    /// The values of one `IN` list, of which each row satisfies one. This or `equalities` is not empty.
+    pub alternatives: Vec<ColumnValue>,
     /// Whether it requires nothing else.
     pub is_complete: bool,
 }
@@ -92,12 +96,13 @@ pub fn named_rows(sql: &str, dialect: Dialect) -> Option<NamedRows> {
     let (verb, rest) = tokens.split_first()?;
 
     let replaces = verb.is("REPLACE") || (starts_with(rest, "OR") && rest.get(1)?.is("REPLACE"));
+    let ignores = rest.iter().take(2).any(|token| token.is("IGNORE"));
     let rest = skip_leading(skip_leading(skip_if_starts_with(rest, "OR", 2), &MODIFIERS), &["INTO", "FROM", "ONLY"]);
     let (name_parts, rest) = split_qualified_name(rest);
     let rest = skip_alias(rest);
 
     let change = if verb.is("INSERT") || verb.is("REPLACE") {
-        parser.parse_insert(rest, replaces)?
+        parser.parse_insert(rest, replaces, ignores)?
     } else if verb.is("UPDATE") && starts_with(rest, "SET") {
         let (assignments, rest) = split_list(&rest[1..], &CLAUSE_ENDS);
         let assignments = assignments.into_iter().filter_map(|assignment| parser.parse_equality(assignment)).collect();
@@ -125,7 +130,7 @@ struct RowParser<'t> {
 }
 
 impl<'t> RowParser<'t> {
-    fn parse_insert(&self, tokens: Tokens<'t>, replaces: bool) -> Option<RowChange> {
+    fn parse_insert(&self, tokens: Tokens<'t>, replaces: bool, ignores: bool) -> Option<RowChange> {
         let (columns, rest) = match split_bracketed_list(tokens, "(") {
             Some((names, rest)) => (Some(names.into_iter().map(parse_column).collect::<Option<_>>()?), rest),
             None => (None, tokens),
@@ -141,7 +146,14 @@ impl<'t> RowParser<'t> {
             Some(values.into_iter().map(|value| self.parse_value(value)).collect())
         };
         let rows = rows.into_iter().map(parse_row).collect::<Option<_>>()?;
-        Some(RowChange::Insert { columns, rows, is_upsert: replaces || rest.iter().any(|token| token.is("UPDATE")) })
+        let has_word = |word| rest.iter().any(|token| token.is(word));
+        let is_upsert = replaces || has_word("UPDATE");
+        Some(RowChange::Insert {
+            columns,
+            rows,
+            is_upsert,
+            accepts_conflict: is_upsert || ignores || has_word("CONFLICT"),
+        })
     }
 
     /// Parses a leading WHERE clause.
@@ -154,15 +166,32 @@ impl<'t> RowParser<'t> {
             return None;
         }
 
-        let mut conditions = RowConditions { equalities: Vec::new(), is_complete: true };
+        let mut conditions = RowConditions { equalities: Vec::new(), alternatives: Vec::new(), is_complete: true };
         while !clause.is_empty() {
             let (condition, rest) = split_before(clause, |_, token| token.is("AND"));
-            let equality = self.parse_equality(condition);
-            conditions.is_complete &= equality.is_some();
-            conditions.equalities.extend(equality);
+            if let Some(equality) = self.parse_equality(condition) {
+                conditions.equalities.push(equality);
+            } else if let Some(alternatives) = self.parse_list(condition).filter(|_| conditions.alternatives.is_empty())
+            {
+                conditions.alternatives = alternatives;
+            } else {
+                conditions.is_complete = false;
+            }
             clause = rest.get(1..).unwrap_or_default();
         }
-        (!conditions.equalities.is_empty()).then_some(conditions)
+        (!conditions.equalities.is_empty() || !conditions.alternatives.is_empty()).then_some(conditions)
+    }
+
+    /// Parses `column IN (value, …)`.
+    fn parse_list(&self, tokens: Tokens<'t>) -> Option<Vec<ColumnValue>> {
+        let (column, from_keyword) = split_before(tokens, |_, token| token.is("IN"));
+        let (values, []) = split_bracketed_list(from_keyword.get(1..)?, "(")? else { return None };
+
+        let column = parse_column(column)?;
+        values
+            .into_iter()
+            .map(|value| Some(ColumnValue { column: column.clone(), value: self.parse_value(value)? }))
+            .collect()
     }
 
     fn parse_equality(&self, tokens: Tokens<'t>) -> Option<ColumnValue> {
@@ -237,19 +266,28 @@ mod tests {
         let list = |pairs: &[ColumnValue]| {
             pairs.iter().map(|pair| format!("{}={}", pair.column, value(&pair.value))).collect::<Vec<_>>().join(" ")
         };
-        let conditions =
-            |clause: &RowConditions| list(&clause.equalities) + if clause.is_complete { "" } else { " …" };
+        let conditions = |clause: &RowConditions| {
+            let alternatives =
+                clause.alternatives.first().map_or_default(|_| format!("[{}]", list(&clause.alternatives)));
+            list(&clause.equalities) + &alternatives + if clause.is_complete { "" } else { " …" }
+        };
 
         let NamedRows { table, change, .. } = named_rows(sql, dialect)?;
         Some(match change {
-            RowChange::Insert { columns, rows, is_upsert } => {
+            RowChange::Insert { columns, rows, is_upsert, accepts_conflict } => {
                 let row = |row: &Vec<Option<RowValue>>| {
                     row.iter().map(|one| one.as_ref().map_or("?".to_owned(), value)).collect::<Vec<_>>().join(" ")
                 };
                 let rows = rows.iter().map(row).collect::<Vec<_>>().join(", ");
                 format!(
                     "{} {table} ({}) {rows}",
-                    if is_upsert { "upsert" } else { "insert" },
+                    if is_upsert {
+                        "upsert"
+                    } else if accepts_conflict {
+                        "ignore"
+                    } else {
+                        "insert"
+                    },
                     columns.unwrap_or_default().join(" ")
                 )
             }
@@ -269,7 +307,7 @@ mod tests {
             (
                 Sqlite,
                 "insert or ignore into main.\"T\" (a) values (-1), (?2)",
-                Some("insert main.\"T\" (a) Integer(-1), #1"),
+                Some("ignore main.\"T\" (a) Integer(-1), #1"),
             ),
             (Sqlite, "INSERT OR REPLACE INTO t (a) VALUES (?1)", Some("upsert t (a) #0")),
             (Sqlite, "INSERT INTO t (a) SELECT 1", None),
@@ -278,7 +316,7 @@ mod tests {
                 "INSERT INTO t (a) VALUES ($1::uuid) ON CONFLICT (a) DO UPDATE SET b = 1",
                 Some("upsert t (a) #0"),
             ),
-            (Postgres, "INSERT INTO t (a) VALUES ($1) ON CONFLICT DO NOTHING", Some("insert t (a) #0")),
+            (Postgres, "INSERT INTO t (a) VALUES ($1) ON CONFLICT DO NOTHING", Some("ignore t (a) #0")),
             (MYSQL, "REPLACE INTO `t` (a, b) VALUES (?, ?)", Some("upsert `t` (a b) #0 #1")),
             (MYSQL, "UPDATE t SET n = n + ?, s = ? WHERE t.id = ? LIMIT 1", Some("update t s=#1 where id=#2")),
             (
@@ -291,6 +329,8 @@ mod tests {
             (Sqlite, "DELETE FROM t WHERE a = ?1 AND (b = 1 OR c = 2)", Some("delete t where a=#0 …")),
             (Sqlite, "DELETE FROM t WHERE a = ?1 OR b = 1", None),
             (Sqlite, "DELETE FROM t WHERE a = ?1 + 1 AND a != 2 AND NOT b = 1", None),
+            (Sqlite, "DELETE FROM t WHERE t.a IN (?1, ?2) AND b = ?3", Some("delete t where b=#2[a=#0 a=#1]")),
+            (Sqlite, "DELETE FROM t WHERE a NOT IN (?1) AND b IN (SELECT 1)", None),
             (Sqlite, "DELETE FROM t", None),
         ] {
             assert_eq!(describe(sql, dialect).as_deref(), expected, "{sql}");

@@ -15,6 +15,9 @@ const DESCRIBED_MAX: usize = 10;
 /// The most IDs in a suggested command.
 const IDS_MAX: usize = 100;
 
+const IN_DOUBT_HINT: &str = "check the destination's data for each dead letter in `litepost dead list --error-code may_be_applied`, \
+    discard those that it has, and then replay all the others in one command";
+
 /// The refusals of each outbox.
 #[derive(Default)]
 pub(in crate::commands) struct Refusals(Vec<(OutboxLocation, Vec<RefusedReplay>)>);
@@ -56,6 +59,7 @@ impl Refusals {
     pub(super) fn into_edit_result(self) -> Result<(), CommandError> {
         self.fail_with(|refusals| match refusals[0].reason {
             ReplayRefusal::HeldByAnother { .. } => "repeat the edit with --in-order, which replays both".to_owned(),
+            ReplayRefusal::InDoubt { .. } => IN_DOUBT_HINT.to_owned(),
             _ => "repeat the edit with --out-of-order if it may overwrite newer data".to_owned(),
         })
     }
@@ -90,7 +94,9 @@ fn describe(refusals: &[RefusedReplay]) -> String {
 }
 
 fn replay_hint(refusals: &[RefusedReplay], selection: &str) -> String {
-    let is_held = |refusal: &&RefusedReplay| matches!(refusal.reason, ReplayRefusal::HeldByAnother { .. });
+    let is_held = |refusal: &&RefusedReplay| {
+        matches!(refusal.reason, ReplayRefusal::HeldByAnother { .. } | ReplayRefusal::InDoubt { .. })
+    };
     let misplaced_ids: BTreeSet<i64> = refusals.iter().filter(|one| !is_held(one)).map(|one| one.dead_id).collect();
 
     let mut ids_with_holders = BTreeSet::new();
@@ -100,12 +106,16 @@ fn replay_hint(refusals: &[RefusedReplay], selection: &str) -> String {
             ReplayRefusal::HeldByAnother { holding_id } if !misplaced_ids.contains(&holding_id) => {
                 ids_with_holders.extend([refusal.dead_id, holding_id]);
             }
+            ReplayRefusal::InDoubt { .. } => {}
             _ => out_of_order_ids.extend([refusal.dead_id]),
         }
     }
     let list = |ids: &BTreeSet<i64>| ids.iter().map(i64::to_string).collect::<Vec<_>>().join(" ");
 
     let mut steps = Vec::new();
+    if refusals.iter().any(|refusal| matches!(refusal.reason, ReplayRefusal::InDoubt { .. })) {
+        steps.push(IN_DOUBT_HINT.to_owned());
+    }
     if !ids_with_holders.is_empty() {
         steps.push(format!("run `litepost dead replay {}` to replay them together", list(&ids_with_holders)));
     }

@@ -187,7 +187,7 @@ mod system {
             assert_state(&project, ("1 2 3 4 5 6 9", "2 3 4"));
             let status = project.litepost(&["status"]);
             assert!(status.says("discard those that it has") && !status.says("--in-order"), "{status:#?}");
-            assert!(project.bad(1, &["dead", "replay", "1"]).contains("replay them together"));
+            assert!(project.bad(1, &["dead", "replay", "1"]).contains("discard those that it has"));
             project.good(command);
             run(&project);
             assert_state(&project, (expected, "3"));

@@ -30,7 +30,6 @@ fn the_parent_waits_for_the_setting_and_other_tables_go_on() {
         assert!(project.litepost(&["status"]).says("set connection.foreign_keys = true"));
 
         project.configure(&format!("{}connection.foreign_keys = {value}\n", project.read("litepost.toml")));
-        project.good(&["retry", "shop.copy"]);
         assert_eq!((deliver(&project).0, orders_and_lines(&project)), (0, vec![0, lines]));
     }
 }
@@ -39,4 +38,20 @@ fn the_parent_waits_for_the_setting_and_other_tables_go_on() {
 fn a_foreign_key_that_changes_nothing_needs_no_setting() {
     let project = shop_with_lines("NO ACTION");
     assert_eq!((deliver(&project).0, orders_and_lines(&project)), (0, vec![0, 1]));
+}
+
+#[test]
+fn a_child_waits_too_and_keeps_its_order_with_the_parent() {
+    let project = shop("");
+    project.execute("copy.db", "DROP TABLE notes; CREATE TABLE notes (n REFERENCES orders ON DELETE CASCADE)");
+    for _ in 0..3 {
+        enqueue(&project, "orders", None, "DELETE FROM orders WHERE id = 1");
+        enqueue(&project, "orders", None, "INSERT INTO orders VALUES (1)");
+        enqueue(&project, "notes", None, "INSERT INTO notes VALUES (1)");
+    }
+    assert_eq!(deliver(&project).0, 1);
+
+    project.configure(&(project.read("litepost.toml") + "connection.foreign_keys = true"));
+    assert_eq!(deliver(&project).0, 0);
+    assert_eq!(project.column::<i64>("copy.db", "SELECT n FROM notes"), [1]);
 }

@@ -56,6 +56,19 @@ fn a_replay_goes_ahead_of_pending_events_that_nothing_holds() {
 }
 
 #[test]
+fn a_replay_is_refused_while_a_crash_hides_whether_a_released_event_is_applied() {
+    let project = held(shop(""));
+    project.good(&["resume", "shop.copy", "--key", "1"]);
+    let mut run = project.command(&["run", "--until-idle"]);
+    assert!(!run.env("LITEPOST_FAILPOINT", "deliver.after=abort").output().unwrap().status.success());
+    assert_eq!(balances(&project), [11, 20]);
+
+    assert!(project.bad(1, &["dead", "replay", "1"]).contains("may already be applied"));
+    assert_eq!(deliver(&project), (0, vec![11, 20]));
+    assert!(project.bad(1, &["dead", "replay", "1"]).contains("was already delivered"));
+}
+
+#[test]
 fn an_edit_follows_the_same_rule() {
     let project = overtaken(shop(""));
     let edit = ["dead", "edit", "1", "--payload", r#"{"sql": "UPDATE wallets SET balance = 5 WHERE id = 1"}"#];

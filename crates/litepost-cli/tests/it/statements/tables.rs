@@ -38,6 +38,23 @@ fn a_statement_waits_for_a_rejected_one_of_a_table_that_it_names() {
 }
 
 #[test]
+fn a_waiting_statement_is_passed_by_new_rows_but_not_by_changes_of_the_table_that_it_reads() {
+    let project = shop_with("database = 'shop.db'", "");
+    refuse(&project, &[2]);
+    enqueue(&project, "orders", Some("1"), "INSERT INTO orders VALUES (1)");
+    enqueue(&project, "orders", Some("2"), "INSERT INTO orders VALUES (2)");
+    enqueue(&project, "totals", None, "INSERT INTO totals SELECT count(*) FROM orders WHERE id < 3");
+    enqueue(&project, "orders", Some("1"), "DELETE FROM orders WHERE id = 1");
+    enqueue(&project, "orders", Some("3"), "INSERT INTO orders VALUES (3)");
+    assert_eq!((deliver(&project).0, numbers(&project, "orders")), (1, vec![1, 3]));
+
+    refuse(&project, &[]);
+    project.good(&["retry", "shop.copy", "--key", "2"]);
+    assert_eq!(deliver(&project).0, 0);
+    assert_eq!((numbers(&project, "totals"), numbers(&project, "orders")), (vec![2], vec![2, 3]));
+}
+
+#[test]
 fn a_dead_letter_ends_the_wait_for_its_table() {
     for outbox in ["database = 'shop.db'", "db_dir = 'data'"] {
         let project = shop_with(outbox, "retry = { first = '50ms', cap = '50ms', max_attempts = 3 }");

@@ -65,7 +65,7 @@ fn a_replay_of_a_held_key_moves_with_its_table() {
     project.good(&["dead", "replay", "--destination", "shop.second"]);
     run(&project);
     project.good(&["forget", "shop.second"]);
-    assert_eq!(recovery::applied(&project), "1 2");
+    assert_eq!(applied(&project), "1 2");
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! Makes a statement without a key follow an open dead letter for the same row into the dead letters.
 //!
-//! Its table then continues, and one replay applies the row's statements in their order. Invariants: a statement follows only an
+//! Its table then continues, and when the first dead letter's replay has arrived, the relay replays those that followed it. Invariants: a statement follows only an
 //! earlier one, by their original positions; it follows a rejected INSERT only while that row is missing, so the duplicate of a
 //! live row stops nothing.
 
@@ -18,7 +18,7 @@ use litepost_sql::dialect::{ArgumentShape, translate};
 
 use self::index::{DeadStatement, Dependency, RowIndex};
 use self::letters::{LetterReader, StoredLetter};
-use self::rows::{RowLookup, RowReader};
+use self::rows::{RowLookup, RowReader, StatementRows};
 use super::{PlannedStatement, SchemaConnection, StatementPlanner};
 use crate::sink::SinkContext;
 
@@ -52,12 +52,19 @@ pub(crate) struct DeadRows {
     rows: RowReader,
     /// The tables that have ever had a statement without a key rejected. `None` until the outbox is read.
     tables: Option<HashMap<Arc<str>, DeadTable>>,
+    /// The rows of the replays in the current delivery, by position.
+    sent_replays: HashMap<Seq, StatementRows>,
 }
 
 impl DeadRows {
     /// `None` if the destination's settings turn the check off. `may_block` says whether the caller's thread may read the outbox.
     pub(crate) fn new(context: &SinkContext, may_block: bool) -> Option<Self> {
-        Some(Self { letters: LetterReader::new(context, may_block)?, rows: RowReader::default(), tables: None })
+        Some(Self {
+            letters: LetterReader::new(context, may_block)?,
+            rows: RowReader::default(),
+            tables: None,
+            sent_replays: HashMap::new(),
+        })
     }
 
     /// Whether [`DeadRows::check`] can return anything but [`RowVerdict::Send`] for `event`.
@@ -82,8 +89,11 @@ impl DeadRows {
         let Some(rows) = self.rows.read(connection, statement).await? else { return Ok(RowVerdict::Send) };
 
         let mut passed_ids = HashSet::new();
-        while let Some(Dependency { letter, missing_row }) = table.index.find_dependency(event, &rows, &passed_ids) {
-            if missing_row.is_some_and(|lookup| table.found_rows.contains(&lookup.hash)) {
+        let original_seq = table.index.original_seq(event);
+        while let Some(Dependency { letter, missing_row }) =
+            table.index.find_dependency(original_seq, &rows, &passed_ids)
+        {
+            if missing_row.as_ref().is_some_and(|lookup| table.found_rows.contains(&lookup.hash)) {
                 passed_ids.insert(letter.dead_id);
                 continue;
             }
@@ -94,13 +104,16 @@ impl DeadRows {
 
             match missing_row {
                 Some(_) if follows_writes => return Ok(RowVerdict::CommitFirst),
-                Some(lookup) if has_row(connection, lookup).await? => _ = table.found_rows.insert(lookup.hash),
+                Some(lookup) if has_row(connection, &lookup).await? => _ = table.found_rows.insert(lookup.hash),
                 _ => return Ok(RowVerdict::Reject(following_rejection(letter.dead_id))),
             }
         }
 
         if rows.is_delete {
             table.found_rows.clear();
+        }
+        if event.only_for.is_some() {
+            self.sent_replays.insert(event.seq, rows);
         }
         Ok(RowVerdict::Send)
     }
@@ -124,7 +137,7 @@ impl DeadRows {
         }
 
         for page in seqs.chunks(letters::PAGE_SIZE) {
-            for StoredLetter { letter, id_hash, has_followed, statement } in
+            for StoredLetter { letter, id_hash, has_followed, is_skipped, statement } in
                 self.letters.read(page.to_vec()).await.map_err(SqlFault::Unavailable)?
             {
                 table.index.note_event(id_hash, letter.seq);
@@ -134,7 +147,9 @@ impl DeadRows {
                 if !has_followed && seqs.len() == 1 {
                     self.rows.forget_tables();
                 }
-                if let Some(rows) = self.rows.read(connection, &statement).await? {
+                // A skip lets the row's later statements go on, unless they miss it.
+                let rows = self.rows.read(connection, &statement).await?;
+                if let Some(rows) = rows.filter(|rows| rows.is_plain_insert || !is_skipped) {
                     table.index.add(DeadStatement { letter, id_hash, has_followed }, rows);
                 }
             }
@@ -142,8 +157,14 @@ impl DeadRows {
         Ok(())
     }
 
-    /// Notes which statements of a delivery were rejected. A rejection that cannot be noted becomes an outage.
+    /// Notes the outcomes of a delivery. A rejection that cannot be noted becomes an outage.
     pub(crate) async fn note_outcomes(&mut self, events: &[EventRef], outcomes: &mut [Outcome]) {
+        if !self.sent_replays.is_empty()
+            && let Err(outage) = self.replay_followers(events, outcomes).await
+        {
+            tracing::warn!(error = %outage.message, "the dead letters that followed a replayed one stay open");
+        }
+
         for (event, outcome) in events.iter().zip(outcomes) {
             if matches!(outcome, Outcome::Rejected(_))
                 && has_place_in_table(event)
@@ -152,6 +173,25 @@ impl DeadRows {
                 *outcome = Outcome::Unavailable(outage.unsent());
             }
         }
+    }
+
+    /// Replays the open dead letters that have followed the delivered replays. An operator could not catch up with a busy row, whose
+    /// pending statements follow each replay.
+    async fn replay_followers(&mut self, events: &[EventRef], outcomes: &[Outcome]) -> Result<(), Unavailable> {
+        let sent_replays = std::mem::take(&mut self.sent_replays);
+        let mut open_ids = self.letters.open_followers().await?;
+
+        let mut follower_ids = Vec::new();
+        for (event, _) in events.iter().zip(outcomes).filter(|(_, outcome)| **outcome == Outcome::Delivered) {
+            let table = self.tables.as_ref().and_then(|tables| tables.get(&event.topic));
+            if let Some((DeadTable { index, .. }, rows)) =
+                table.zip(sent_replays.get(&event.seq)).filter(|_| !open_ids.is_empty())
+            {
+                follower_ids.extend(index.followers(index.original_seq(event), rows).filter(|id| open_ids.remove(id)));
+            }
+        }
+
+        if follower_ids.is_empty() { Ok(()) } else { self.letters.replay(follower_ids).await }
     }
 
     async fn note_rejection(&mut self, event: &Event) -> Result<(), Unavailable> {
@@ -199,7 +239,7 @@ async fn has_row(connection: &mut impl SchemaConnection, lookup: &RowLookup) -> 
 
 fn following_rejection(dead_id: i64) -> Rejection {
     let message = format!(
-        "not sent, because dead letter {dead_id} is an earlier statement for the same row; replay them together"
+        "not sent, because dead letter {dead_id} is an earlier statement for the same row; this one is sent after that one's replay"
     );
     Rejection::never(FOLLOWS_DEAD_LETTER, message)
 }

@@ -1,8 +1,10 @@
 //! Finds the cascading foreign keys that make `connection.foreign_keys` necessary.
 //!
 //! Neither value is safe to guess. Without foreign keys, a deleted parent leaves its children. With them, `INSERT OR REPLACE` of a
-//! parent deletes its children. Invariant: while it is unset, no statement of such a parent is executed.
+//! parent deletes its children. Invariant: while it is unset, no statement of such a parent is executed, nor of its children,
+//! which would overtake it.
 
+use litepost_core::pipeline::OperatorDecisions;
 use litepost_core::{Event, Rejection};
 use rusqlite::Connection;
 
@@ -17,13 +19,13 @@ const CASCADES_QUERY: &str = "SELECT DISTINCT parent.\"table\", child.name \
 const HINT: &str = "set connection.foreign_keys = true to run the cascade, which INSERT OR REPLACE of a parent also does, or \
     connection.foreign_keys = false to leave the children as they are";
 
-/// The destination's `tables` that are the parent of a cascade.
+/// The cascades whose parents are among the destination's `tables`.
 #[derive(Default)]
 pub(super) struct UndecidedCascades {
     /// The version of the schema that was read.
     schema_version: Option<i64>,
-    /// Each such table, as the configuration names it, with one of its children.
-    parents: Vec<(String, String)>,
+    /// The parent and the child of each.
+    cascades: Vec<(String, String)>,
 }
 
 impl UndecidedCascades {
@@ -35,28 +37,27 @@ impl UndecidedCascades {
         }
 
         let mut statement = db.prepare(CASCADES_QUERY)?;
-        let cascades: Vec<(String, String)> =
-            statement.query_map([], |row| row.try_into())?.collect::<Result<_, _>>()?;
-        let with_child = |table: &str| {
-            let name = table.strip_prefix("main.").unwrap_or(table);
-            let (_, child) = cascades.iter().find(|(parent, _)| parent.eq_ignore_ascii_case(name))?;
-            Some((table.to_owned(), child.clone()))
-        };
-
-        self.parents = options.tables().filter_map(with_child).collect();
+        self.cascades = statement.query_map([], |row| row.try_into())?.collect::<Result<_, _>>()?;
+        self.cascades.retain(|(parent, _)| options.tables().any(|table| is_name_of(table, parent)));
         self.schema_version = Some(schema_version);
         Ok(())
     }
 
     /// The rejection that makes the statement of `event` wait for the setting.
     pub(super) fn rejection_of(&self, event: &Event) -> Option<Rejection> {
-        let (parent, child) = self.parents.iter().find(|(parent, _)| **parent == *event.topic)?;
-        Some(Rejection::hold("foreign_keys", format!("{}; {HINT}", describe(parent, child))))
+        let is_affected =
+            |(parent, child): &&(String, String)| is_name_of(&event.topic, parent) || is_name_of(&event.topic, child);
+        let (parent, child) = self.cascades.iter().find(is_affected)?;
+        Some(Rejection::hold(OperatorDecisions::UNDECIDED_CASCADE, format!("{}; {HINT}", describe(parent, child))))
     }
 
     pub(super) fn findings(&self) -> impl Iterator<Item = InspectionFinding> {
-        self.parents.iter().map(|(parent, child)| InspectionFinding::broken(describe(parent, child), HINT))
+        self.cascades.iter().map(|(parent, child)| InspectionFinding::broken(describe(parent, child), HINT))
     }
+}
+
+fn is_name_of(configured_name: &str, table: &str) -> bool {
+    configured_name.strip_prefix("main.").unwrap_or(configured_name).eq_ignore_ascii_case(table)
 }
 
 fn describe(parent: &str, child: &str) -> String {

@@ -10,7 +10,7 @@ use litepost_core::{Millis, OrderingGroup, OrderingGroupKind, Seq};
 
 use super::group_letters::LaneAndGroup;
 use super::groups::{find_blocked_group, lane_and_group_of_letter, letters_in_scope};
-use super::holds::{find_holding_letter, find_open_holders, is_paused};
+use super::holds::{find_holding_letter, find_open_holders, is_in_doubt, is_paused};
 use super::key_history::{KeyProgress, PendingEvent};
 use super::plain::{ChunkState, read_if_still_open};
 use super::plan::{RefusedReplay, ReplayPlan, ReplayRefusal};
@@ -52,7 +52,12 @@ pub(super) fn replay_group(
     let outcome = if !is_held && !selected.has_later_events {
         Err(None)
     } else if is_held && let Some(holding_id) = find_unselected_holder(&*tx, plan, &group, &letters)? {
-        Err(Some(ReplayRefusal::HeldByAnother { holding_id }))
+        let may_be_applied = tx.dead_summary(holding_id)?.is_some_and(|(letter, _)| is_in_doubt(&letter));
+        Err(Some(if may_be_applied {
+            ReplayRefusal::InDoubt { holding_id }
+        } else {
+            ReplayRefusal::HeldByAnother { holding_id }
+        }))
     } else {
         go_ahead(tx, request, (&group, blocked_group), (&selected, &letters), plan, chunk)?.map_err(Some)
     };
@@ -148,7 +153,9 @@ fn go_ahead(
     // Nothing of a held group is sent.
     let may_have_been_sent = blocked_group.as_ref().is_none_or(|group| group.row.state != BlockedState::Held);
     let in_doubt_through = if may_have_been_sent { find_doubt(&*tx, &cursor)? } else { Seq::ZERO };
-    if cursor.acked < in_doubt_through {
+    let first_pending_seq =
+        blocked_group.as_ref().map_or(Seq(i64::MAX), |group| group.row.first).min(cursor.acked.next());
+    if first_pending_seq <= in_doubt_through {
         return Ok(Err(ReplayRefusal::PossiblyOvertaken));
     }
 
@@ -162,9 +169,6 @@ fn go_ahead(
     }
 
     let blocked_group = blocked_group.unwrap_or_else(|| unread_group(&cursor, group));
-    if blocked_group.row.first <= in_doubt_through {
-        return Ok(Err(ReplayRefusal::PossiblyOvertaken));
-    }
 
     // A topic has the events of other keys too.
     let is_fully_listed = group.kind == OrderingGroupKind::Key

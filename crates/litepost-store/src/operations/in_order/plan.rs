@@ -53,6 +53,12 @@ pub enum ReplayRefusal {
         /// The dead letter that holds its key or topic.
         holding_id: i64,
     },
+    /// The same, but replaying that one too could apply it twice.
+    #[error("it must keep its order with dead letter {holding_id}, which the destination may have applied")]
+    InDoubt {
+        /// Another dead letter that holds its key or topic.
+        holding_id: i64,
+    },
 }
 
 impl RefusedReplay {

@@ -4,11 +4,12 @@
 //! its equalities.
 
 use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
 
 use litepost_core::{Event, Seq, fnv1a};
 
 use super::letters::LetterId;
-use super::rows::{RowLookup, StatementRows};
+use super::rows::{Row, RowLookup, StatementRows};
 
 pub(super) struct DeadStatement {
     pub(super) letter: LetterId,
@@ -18,17 +19,15 @@ pub(super) struct DeadStatement {
 }
 
 /// A dead letter that a statement must follow if it is still undelivered.
-pub(super) struct Dependency<'a> {
+pub(super) struct Dependency {
     pub(super) letter: LetterId,
     /// If set, only while this finds no row.
-    pub(super) missing_row: Option<&'a RowLookup>,
+    pub(super) missing_row: Option<Arc<RowLookup>>,
 }
 
 struct IndexedStatement {
     statement: DeadStatement,
-    is_plain_insert: bool,
-    /// See [`StatementRows::values`].
-    values: Vec<Vec<u64>>,
+    rows: StatementRows,
 }
 
 /// The dead statements of one table. The lists have their ids, oldest first, and may name removed ones.
@@ -59,15 +58,14 @@ impl RowIndex {
         for (key_hash, _) in &rows.keys {
             self.by_key.entry(*key_hash).or_default().push(dead_id);
         }
-        for value_hash in rows.values.iter().flatten().filter(|_| rows.is_insert) {
+        for value_hash in rows.rows.iter().flat_map(|row| &row.values).filter(|_| rows.is_insert) {
             self.inserts_by_value.entry(*value_hash).or_default().push(dead_id);
         }
-        if statement.has_followed && rows.unkeyed_selection.is_some() {
-            self.selections_by_value.entry(rows.values[0][0]).or_default().push(dead_id);
+        for selection in rows.unkeyed_selections.iter().filter(|_| statement.has_followed) {
+            self.selections_by_value.entry(selection.values[0]).or_default().push(dead_id);
         }
 
-        let StatementRows { is_plain_insert, values, .. } = rows;
-        self.statements.insert(dead_id, IndexedStatement { statement, is_plain_insert, values });
+        self.statements.insert(dead_id, IndexedStatement { statement, rows });
     }
 
     pub(super) fn remove(&mut self, dead_id: i64) {
@@ -81,49 +79,69 @@ impl RowIndex {
         dead_ids.into_iter().flatten().rev().filter_map(|dead_id| self.statements.get(dead_id))
     }
 
-    /// Finds an earlier dead letter, not among `passed_ids`, that names one of the `rows` of `event`.
-    pub(super) fn find_dependency<'a>(
-        &self,
-        event: &Event,
-        rows: &'a StatementRows,
-        passed_ids: &HashSet<i64>,
-    ) -> Option<Dependency<'a>> {
+    /// The position of `event`, or that of its first dead letter if it is a replay.
+    pub(super) fn original_seq(&self, event: &Event) -> Seq {
         let replayed_seq = self.original_seqs.get(&fnv1a(event.id.as_bytes())).filter(|_| event.only_for.is_some());
-        let own_seq = replayed_seq.map_or(event.seq, |seq| event.seq.min(*seq));
-        let is_earlier = |dead: &&IndexedStatement| {
-            let DeadStatement { letter, id_hash, .. } = dead.statement;
-            !passed_ids.contains(&letter.dead_id) && self.original_seqs.get(&id_hash).is_some_and(|seq| *seq < own_seq)
-        };
-        let earlier_among = |dead_ids| self.newest_first(dead_ids).filter(is_earlier);
-        let depend_on =
-            |dead: &IndexedStatement, missing_row| Dependency { letter: dead.statement.letter, missing_row };
-        let is_subset = |some: &[u64], all: &[u64]| some.iter().all(|value| all.contains(value));
+        replayed_seq.map_or(event.seq, |seq| event.seq.min(*seq))
+    }
 
-        for (key_hash, lookup) in &rows.keys {
-            for dead in earlier_among(self.by_key.get(key_hash)) {
-                if !dead.is_plain_insert || dead.statement.has_followed {
-                    return Some(depend_on(dead, None));
-                }
-                // An INSERT goes on, because it may be the correction of the rejected one.
-                if lookup.is_some() {
-                    return Some(depend_on(dead, lookup.as_ref()));
-                }
-            }
-        }
+    /// Finds a dead letter before `original_seq`, not among `passed_ids`, that a statement with these `rows` may have to follow.
+    pub(super) fn find_dependency(
+        &self,
+        original_seq: Seq,
+        rows: &StatementRows,
+        passed_ids: &HashSet<i64>,
+    ) -> Option<Dependency> {
+        let is_earlier =
+            |dead: &DeadStatement| self.original_seqs.get(&dead.id_hash).is_some_and(|seq| *seq < original_seq);
+        let mut overlaps = self.overlaps(rows);
+        let (dead, missing_row) =
+            overlaps.find(|(dead, _)| !passed_ids.contains(&dead.letter.dead_id) && is_earlier(dead))?;
+        Some(Dependency { letter: dead.letter, missing_row: missing_row.cloned() })
+    }
 
-        for row in &rows.values {
-            let mut selections = row.iter().flat_map(|value| earlier_among(self.selections_by_value.get(value)));
-            if let Some(dead) = selections.find(|dead| is_subset(&dead.values[0], row)) {
-                return Some(depend_on(dead, None));
-            }
-        }
+    /// The ids of the dead letters after `original_seq` that have followed another, and name one of these `rows`.
+    pub(super) fn followers<'s>(&'s self, original_seq: Seq, rows: &'s StatementRows) -> impl Iterator<Item = i64> {
+        let is_later =
+            move |dead: &DeadStatement| self.original_seqs.get(&dead.id_hash).is_some_and(|seq| *seq > original_seq);
+        self.overlaps(rows)
+            .filter(move |(dead, _)| dead.has_followed && is_later(dead))
+            .map(|(dead, _)| dead.letter.dead_id)
+    }
 
-        let lookup = rows.unkeyed_selection.as_ref()?;
-        let selected_values = &rows.values[0];
-        let fewest_inserts =
-            selected_values.iter().map(|value| self.inserts_by_value.get(value)).min_by_key(|ids| ids.map(Vec::len))?;
-        let dead =
-            earlier_among(fewest_inserts).find(|dead| dead.values.iter().any(|row| is_subset(selected_values, row)))?;
-        Some(depend_on(dead, Some(lookup)))
+    /// The dead statements that name one of `rows`, each with [`Dependency::missing_row`].
+    fn overlaps<'s>(
+        &'s self,
+        rows: &'s StatementRows,
+    ) -> impl Iterator<Item = (&'s DeadStatement, Option<&'s Arc<RowLookup>>)> {
+        let is_subset = |some: &Row, all: &Row| some.values.iter().all(|value| all.values.contains(value));
+
+        let by_key = rows.keys.iter().flat_map(|(key_hash, lookup)| {
+            self.newest_first(self.by_key.get(key_hash)).filter_map(|dead| {
+                let is_rejected_insert = dead.rows.is_plain_insert && !dead.statement.has_followed;
+                // Another plain INSERT goes on, because it may be the correction of the rejected one.
+                Some((&dead.statement, if is_rejected_insert { Some(lookup.as_ref()?) } else { None }))
+            })
+        });
+
+        let dead_selections = rows.rows.iter().flat_map(move |row| {
+            let candidates = row.values.iter().flat_map(|value| self.newest_first(self.selections_by_value.get(value)));
+            let selects_row = move |dead: &&IndexedStatement| {
+                dead.rows.unkeyed_selections.iter().any(|selection| is_subset(selection, row))
+            };
+            candidates.filter(selects_row).map(|dead| (&dead.statement, None))
+        });
+
+        let dead_inserts = rows.unkeyed_selections.iter().flat_map(move |selection| {
+            let candidates = selection.values.iter().map(|value| self.inserts_by_value.get(value));
+            self.newest_first(candidates.min_by_key(|ids| ids.map(Vec::len)).flatten()).filter_map(move |dead| {
+                let inserted_row = dead.rows.rows.iter().find(|row| is_subset(selection, row))?;
+                // An UPDATE that finds other rows is sent, or its replay would overwrite their later changes.
+                let awaited_row = if rows.is_delete { inserted_row } else { selection };
+                Some((&dead.statement, awaited_row.lookup.as_ref()))
+            })
+        });
+
+        by_key.chain(dead_selections).chain(dead_inserts)
     }
 }

@@ -1,13 +1,15 @@
 //! Reads a table's dead statements from the outbox.
 //!
-//! Invariant: only statements that the destination has rejected count. An operator's skip or an expiry has given the others up.
+//! Invariant: only statements that the destination has rejected count, even if an operator has then skipped the remaining attempts.
 
+use std::collections::HashSet;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use litepost_core::pipeline::OperatorDecisions;
-use litepost_core::{Seq, Statement, Unavailable, UnavailableKind, fnv1a};
-use litepost_store::dead::DeadSummary;
+use litepost_core::{DeadReason, Seq, Statement, Unavailable, UnavailableKind, fnv1a};
+use litepost_store::dead::{DeadFilter, DeadSummary};
+use litepost_store::operations::{AuditAttribution, Operator};
 use litepost_store::{Snapshot, Store, StoreError, StoredValue, meta};
 
 use super::FOLLOWS_DEAD_LETTER;
@@ -30,6 +32,7 @@ pub(super) struct StoredLetter {
     pub(super) id_hash: u64,
     /// Whether it has followed another dead letter, and was never sent.
     pub(super) has_followed: bool,
+    pub(super) is_skipped: bool,
     pub(super) statement: Option<Statement>,
 }
 
@@ -128,6 +131,7 @@ impl LetterReader {
                     letter: LetterId { dead_id: summary.dead_id, seq },
                     id_hash: fnv1a(summary.id.as_bytes()),
                     has_followed: summary.error_code.as_deref() == Some(FOLLOWS_DEAD_LETTER),
+                    is_skipped: !summary.was_rejected(),
                     statement: payload
                         .filter(|_| letter.deliver_after.is_none())
                         .and_then(|text| Statement::parse(text).ok()),
@@ -143,6 +147,30 @@ impl LetterReader {
         self.read_snapshot(move |snapshot, _| {
             let summary = snapshot.dead_summary(letter.dead_id)?;
             Ok(summary.is_some_and(|(summary, _)| summary.seq == letter.seq && is_undelivered_at(&summary, seq)))
+        })
+        .await
+    }
+
+    /// The ids of the open dead letters that have followed another.
+    pub(super) async fn open_followers(&self) -> Result<HashSet<i64>, Unavailable> {
+        self.read_snapshot(|snapshot, destination| {
+            let filter = DeadFilter {
+                destination: Some(destination.to_owned()),
+                error_code: Some(FOLLOWS_DEAD_LETTER.to_owned()),
+                done: Some(false),
+                limit: u32::MAX,
+                ..DeadFilter::default()
+            };
+            Ok(snapshot.dead_letters(&filter)?.into_iter().map(|letter| letter.dead_id).collect())
+        })
+        .await
+    }
+
+    pub(super) async fn replay(&self, ids: Vec<i64>) -> Result<(), Unavailable> {
+        self.access(move |store| {
+            let reason = Some("the dead letter that they followed is delivered".to_owned());
+            let mut operator = Operator::open(store, AuditAttribution { actor: "relay".to_owned(), reason })?;
+            operator.replay(&DeadFilter { ids, limit: u32::MAX, ..DeadFilter::default() }).map(drop)
         })
         .await
     }
@@ -179,6 +207,7 @@ fn is_undelivered_at(letter: &DeadSummary, seq: Seq) -> bool {
 }
 
 fn was_rejected(letter: &DeadSummary) -> bool {
+    let has_failed = letter.was_rejected() || (letter.reason == DeadReason::Skipped.as_str() && letter.error.is_some());
     // One that may be applied holds its whole table.
-    letter.was_rejected() && letter.error_code.as_deref() != Some(OperatorDecisions::MAY_BE_APPLIED)
+    has_failed && letter.error_code.as_deref() != Some(OperatorDecisions::MAY_BE_APPLIED)
 }

@@ -20,13 +20,20 @@ pub(super) struct StatementRows {
     /// Whether it is an INSERT that changes no existing row.
     pub(super) is_plain_insert: bool,
     pub(super) is_delete: bool,
-    /// For each row, the hashes of its known columns with their values.
-    pub(super) values: Vec<Vec<u64>>,
-    /// The hash of each unique key that it names. One that an UPDATE or DELETE selects by has the query for its row.
-    pub(super) keys: Vec<(u64, Option<RowLookup>)>,
-    /// The query for the rows of an UPDATE or DELETE that selects by equalities alone, and by no unique key. Those are the first
-    /// of `values`.
-    pub(super) unkeyed_selection: Option<RowLookup>,
+    /// The rows that it writes or selects.
+    pub(super) rows: Vec<Row>,
+    /// The hash of each unique key that it names. The query for its row is there if the statement also succeeds where that exists.
+    pub(super) keys: Vec<(u64, Option<Arc<RowLookup>>)>,
+    /// What an UPDATE or DELETE selects by equalities alone, and by no unique key.
+    pub(super) unkeyed_selections: Vec<Row>,
+}
+
+#[derive(Clone)]
+pub(super) struct Row {
+    /// The hashes of its known columns with their values.
+    pub(super) values: Vec<u64>,
+    /// For an inserted row, the query by a unique key. For a selection, the query for its rows.
+    pub(super) lookup: Option<Arc<RowLookup>>,
 }
 
 /// A query that finds whether a row exists.
@@ -94,7 +101,7 @@ impl<'a> RowHasher<'a> {
     fn hash_rows(&self) -> StatementRows {
         let mut rows = StatementRows::default();
         match &self.statement.change {
-            RowChange::Insert { columns, rows: inserted_rows, is_upsert } => {
+            RowChange::Insert { columns, rows: inserted_rows, is_upsert, accepts_conflict } => {
                 rows.is_insert = true;
                 rows.is_plain_insert = !is_upsert;
                 let columns = columns.as_ref().unwrap_or(&self.table.columns);
@@ -103,45 +110,57 @@ impl<'a> RowHasher<'a> {
                         .iter()
                         .zip(row)
                         .filter_map(|(column, value)| self.cell(column, value.as_ref()?.resolve(self.values)?));
-                    self.add_written_row(&mut rows, &cells.collect::<Vec<_>>());
+                    self.add_row(&mut rows, &cells.collect::<Vec<_>>(), *accepts_conflict);
                 }
             }
             RowChange::Update(conditions, assignments) => {
-                let selected_cells = self.add_selected_row(&mut rows, conditions);
-
-                // The row may get another key.
-                let mut cells = self.cells(assignments);
-                let is_assigned = |selected: &Cell<'_>| cells.iter().any(|cell| cell.name == selected.name);
-                let kept_cells: Vec<_> = selected_cells.into_iter().filter(|cell| !is_assigned(cell)).collect();
-                cells.extend(kept_cells);
-                self.add_written_row(&mut rows, &cells);
+                for selected_cells in self.add_selected_rows(&mut rows, conditions) {
+                    // The row may get another key.
+                    let mut cells = self.cells(assignments);
+                    let is_assigned = |selected: &Cell<'_>| cells.iter().any(|cell| cell.name == selected.name);
+                    let kept_cells: Vec<_> = selected_cells.into_iter().filter(|cell| !is_assigned(cell)).collect();
+                    cells.extend(kept_cells);
+                    self.add_row(&mut rows, &cells, /* accepts_existing */ false);
+                }
             }
             RowChange::Delete(conditions) => {
                 rows.is_delete = true;
-                self.add_selected_row(&mut rows, conditions);
+                self.add_selected_rows(&mut rows, conditions);
             }
         }
         rows
     }
 
-    fn add_written_row(&self, rows: &mut StatementRows, cells: &[Cell<'a>]) {
-        rows.values.push(cells.iter().map(|cell| cell.hash).collect());
-        rows.keys.extend(self.unique_keys_in(cells).map(|key_cells| (combined_hash(&key_cells), None)));
+    /// Returns whether `cells` have a unique key.
+    fn add_row(&self, rows: &mut StatementRows, cells: &[Cell<'a>], accepts_existing: bool) -> bool {
+        let lookups: Vec<_> = self.unique_keys_in(cells).map(|key_cells| self.lookup(&key_cells)).collect();
+        rows.keys.extend(lookups.iter().map(|lookup| (lookup.hash, accepts_existing.then(|| Arc::clone(lookup)))));
+        rows.rows.push(Row { values: cells.iter().map(|cell| cell.hash).collect(), lookup: lookups.first().cloned() });
+        !lookups.is_empty()
     }
 
-    fn add_selected_row(&self, rows: &mut StatementRows, conditions: &'a RowConditions) -> Vec<Cell<'a>> {
-        let cells = self.cells(&conditions.equalities);
-        rows.values.push(cells.iter().map(|cell| cell.hash).collect());
-        rows.keys.extend(
-            self.unique_keys_in(&cells).map(|key_cells| (combined_hash(&key_cells), Some(self.lookup(&key_cells)))),
-        );
-
+    /// Returns the cells of each alternative.
+    fn add_selected_rows(&self, rows: &mut StatementRows, conditions: &'a RowConditions) -> Vec<Vec<Cell<'a>>> {
+        let shared_cells = self.cells(&conditions.equalities);
         // A comparison with NULL matches no row.
-        let is_complete = conditions.is_complete && cells.len() == conditions.equalities.len();
-        if is_complete && rows.keys.is_empty() {
-            rows.unkeyed_selection = Some(self.lookup(&cells.iter().collect::<Vec<_>>()));
+        if shared_cells.len() < conditions.equalities.len() {
+            return Vec::new();
         }
-        cells
+
+        let with_shared_cells = |cell| [&shared_cells[..], &[cell]].concat();
+        let selections: Vec<_> = if conditions.alternatives.is_empty() {
+            vec![shared_cells.clone()]
+        } else {
+            self.cells(&conditions.alternatives).into_iter().map(with_shared_cells).collect()
+        };
+
+        for cells in &selections {
+            if !self.add_row(rows, cells, /* accepts_existing */ true) && conditions.is_complete {
+                let lookup = Some(self.lookup(&cells.iter().collect::<Vec<_>>()));
+                rows.unkeyed_selections.push(Row { values: cells.iter().map(|cell| cell.hash).collect(), lookup });
+            }
+        }
+        selections
     }
 
     /// The cells of each unique key whose columns are all among `cells`.
@@ -150,13 +169,14 @@ impl<'a> RowHasher<'a> {
         self.table.unique_keys.iter().filter_map(move |key| key.iter().map(find_cell).collect())
     }
 
-    fn lookup(&self, cells: &[&Cell<'_>]) -> RowLookup {
+    fn lookup(&self, cells: &[&Cell<'_>]) -> Arc<RowLookup> {
         let conditions: Vec<String> = cells.iter().map(|cell| format!("{} = ?", cell.column)).collect();
-        RowLookup {
-            hash: combined_hash(cells),
+        Arc::new(RowLookup {
+            // The same for the cells in any order.
+            hash: cells.iter().fold(0, |sum, cell| sum.wrapping_add(cell.hash)),
             sql: format!("SELECT 1 FROM {} WHERE {} LIMIT 1", self.statement.table, conditions.join(" AND ")),
             values: cells.iter().map(|cell| cell.value.clone()).collect(),
-        }
+        })
     }
 
     fn cells(&self, pairs: &'a [ColumnValue]) -> Vec<Cell<'a>> {
@@ -183,9 +203,4 @@ impl<'a> RowHasher<'a> {
         (self.statement.table_name.to_lowercase(), &name, bytes).hash(&mut hasher);
         Some(Cell { column, name, value, hash: hasher.finish() })
     }
-}
-
-/// The same for the cells in any order.
-fn combined_hash(cells: &[&Cell<'_>]) -> u64 {
-    cells.iter().fold(0, |sum, cell| sum.wrapping_add(cell.hash))
 }
