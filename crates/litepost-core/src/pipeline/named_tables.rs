@@ -110,6 +110,18 @@ impl Pipeline {
         if seqs.len() < limit { Seq(i64::MAX) } else { *seqs.select_nth_unstable(limit - 1).1 }
     }
 
+    /// Whether `event` of a blocked group would pass a queued statement, which may read its table.
+    fn passes_queue(&self, slot: usize, event: &Event) -> bool {
+        self.table_waits.named_tables.is_some()
+            && self.slots[slot].events(DeliveryOrder::InOrder).front().is_some_and(|queued| queued.seq < event.seq)
+    }
+
+    /// The queue of the next delivery, if it is the turn of `order`.
+    pub(super) fn older_queue(&self, slot: usize, order: DeliveryOrder) -> DeliveryOrder {
+        let first_event = self.slots[slot].events(order).front();
+        if first_event.is_some_and(|event| self.passes_queue(slot, event)) { DeliveryOrder::InOrder } else { order }
+    }
+
     /// The number of events at the head of a slot's queue that can share a delivery without passing an awaited table.
     pub(super) fn count_unobstructed(&self, slot: usize, order: DeliveryOrder) -> usize {
         if !self.blocked.has_obstacles() {
@@ -119,10 +131,11 @@ impl Pipeline {
         let mut sent_counts = HashMap::new();
         let is_unobstructed = |event: &&EventRef| {
             let must_wait = self.awaited_table(event, order, &sent_counts).is_some();
-            if order == DeliveryOrder::OutOfOrder {
-                *sent_counts.entry(self.group_of(event)).or_default() += 1;
+            if order == DeliveryOrder::InOrder {
+                return !must_wait;
             }
-            !must_wait
+            *sent_counts.entry(self.group_of(event)).or_default() += 1;
+            !must_wait && !self.passes_queue(slot, event)
         };
         self.slots[slot].events(order).iter().take(self.config.batch_events).take_while(is_unobstructed).count()
     }

@@ -191,7 +191,7 @@ impl Pipeline {
             if self.doubt.asking || !self.may_deliver() {
                 return None;
             }
-            let Some(order) = self.slots[slot].next_order() else {
+            let Some(order) = self.slots[slot].next_order().map(|order| self.older_queue(slot, order)) else {
                 continue;
             };
             if !(probe || self.congestion.admits(self.slots[slot].events(order).front()?)) {

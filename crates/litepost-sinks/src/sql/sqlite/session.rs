@@ -239,7 +239,10 @@ impl SqliteSession {
         let mut outcomes = Vec::with_capacity(events.len());
         for event in events {
             let line = OrderingGroup::of(event, self.context.ordering);
-            if must_defer(event, &line, &stopped) {
+            if ends_batch(event, &stopped) {
+                break;
+            }
+            if stopped.contains(&line) {
                 outcomes.push(Outcome::Deferred);
                 continue;
             }
@@ -249,6 +252,7 @@ impl SqliteSession {
             }
             outcomes.push(outcome);
         }
+        outcomes.resize(events.len(), Outcome::Deferred);
         Ok(outcomes)
     }
 
@@ -311,9 +315,11 @@ impl SqliteSession {
         let mut speaker = BatchExecutor::new(db, guard, options, (planner, checks), numbers, *careful);
         for (at, event) in events.iter().enumerate() {
             let in_order = order == DeliveryOrder::InOrder;
-            if !stopped.is_empty()
-                && (in_order || must_defer(event, &OrderingGroup::of(event, context.ordering), &stopped))
-            {
+            if ends_batch(event, &stopped) {
+                outcomes.resize(events.len(), Outcome::Deferred);
+                break;
+            }
+            if !stopped.is_empty() && (in_order || stopped.contains(&OrderingGroup::of(event, context.ordering))) {
                 outcomes.push(Outcome::Deferred);
                 continue;
             }
@@ -411,9 +417,9 @@ impl SqliteSession {
     }
 }
 
-/// Whether `event` could overtake a failed statement of the `stopped` groups. One without a key may name that statement's table.
-fn must_defer(event: &EventRef, group: &OrderingGroup, stopped: &HashSet<OrderingGroup>) -> bool {
-    stopped.contains(group) || (event.key.is_none() && !stopped.is_empty())
+/// After a failure, a statement without a key may name the failed one's table, and the later ones may change what it reads.
+fn ends_batch(event: &EventRef, stopped: &HashSet<OrderingGroup>) -> bool {
+    event.key.is_none() && !stopped.is_empty()
 }
 
 /// Executes a statement; `None` if it was interrupted at `limit`. The transaction holds its lock already, so no wait is counted.

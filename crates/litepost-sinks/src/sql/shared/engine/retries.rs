@@ -74,10 +74,11 @@ impl<S: SqlSession> SqlSink<S> {
                 continue;
             }
             let group = OrderingGroup::of(event, self.context.ordering);
-            // A statement without a key may name the rejected one's table.
-            let may_overtake =
-                groups_with_rejection.contains(&group) || (event.key.is_none() && !groups_with_rejection.is_empty());
-            if only_index.is_some_and(|only| only != index) || may_overtake {
+            // A statement without a key may name the rejected one's table, and the later ones may change what it reads.
+            if event.key.is_none() && !groups_with_rejection.is_empty() {
+                break;
+            }
+            if only_index.is_some_and(|only| only != index) || groups_with_rejection.contains(&group) {
                 continue;
             }
 
