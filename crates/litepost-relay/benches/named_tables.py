@@ -61,7 +61,9 @@ def main() -> None:
             [measure_rate(binary, *size, setting) for setting in ("", "ordered_tables = false")] for _ in range(ROUNDS)
         ]
         default_rate, unordered_rate = (statistics.median(rates) for rates in zip(*rounds, strict=True))
-        print(f"{size[0]} tables of {size[1]}: {default_rate:.0f} per second, ratio {default_rate / unordered_rate:.2f}")
+        print(
+            f"{size[0]} tables of {size[1]}: {default_rate:.0f} per second, ratio {default_rate / unordered_rate:.2f}"
+        )
 
 
 if __name__ == "__main__":

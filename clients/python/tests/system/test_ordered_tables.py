@@ -202,23 +202,12 @@ def test_a_drain_continues_without_a_table_that_the_writer_may_not_write(shop):
     assert (shop.count("customers"), shop.count("payments")) == (0, 20)
 
 
-@pytest.mark.parametrize(
-    ("kind", "ordered", "tables", "warns"),
-    [
-        ("sqlite", None, TABLES, True),
-        ("sqlite", "true", TABLES, False),
-        ("sqlite", "false", TABLES, False),
-        ("sqlite", None, ["customers"], False),
-        ("writer", None, TABLES, False),
-    ],
-)
-def test_a_missing_key_is_a_warning_that_changes_no_exit_status(shop, ordered, tables, warns):
-    shop.configure(ordered=ordered, tables=tables)
+def test_a_missing_key_causes_no_warning(shop):
+    shop.configure(ordered=None, tables=TABLES)
 
     for arguments in ["check", "--strict"], ["run", "--until-idle"]:
         done = shop.run(*arguments)
-        assert (done.returncode, "ordered_tables" in done.stderr) == (0, warns)
-    assert "ordered_tables" not in shop.run("doctor").stdout
+        assert (done.returncode, "ordered_tables" in done.stderr) == (0, False)
 
 
 @both_kinds

@@ -185,7 +185,7 @@ fn print_list(
 fn show_one(show: &DeadShowCommand) -> Result<(), CommandError> {
     let selection = show.place.load_usable(LoadPurpose::Look)?;
     let (SelectedOutbox { location, .. }, letter) = find(&selection, &show.dead_id)?;
-    let traceback = store::read(&location, |snapshot| dead::traceback(snapshot, letter.summary.dead_id))?;
+    let traceback = store::read(location, |snapshot| dead::traceback(snapshot, letter.summary.dead_id))?;
     if show.json {
         let mut document = litepost_web::dead_document(&letter);
         if let Some(traceback) = traceback {
