@@ -52,8 +52,9 @@ connection = {{ url = "http://127.0.0.1:{}/", allow_private_addresses = true }}\
     "HTTPS": """[app.a.sink.d]\ntype = "webhook"
 connection = {{ url = "https://127.0.0.1:{}/", allow_private_addresses = true, tls_root_cert = "../cert.pem" }}\n""",
     "MQTT, TLS": """[app.a.sink.d]\ntype = "mqtt"
-connection = {{ url = "mqtts://127.0.0.1:{}", tls_root_cert = "../cert.pem" }}\n""",
-    "MQTT": """[app.a.sink.d]\ntype = "mqtt"\nconnection.url = "mqtt://127.0.0.1:{}"\n""",
+connection = {{ url = "mqtts://127.0.0.1:{}", tls_root_cert = "../cert.pem", no_subscriber = "accept" }}\n""",
+    "MQTT": """[app.a.sink.d]\ntype = "mqtt"
+connection = {{ url = "mqtt://127.0.0.1:{}", no_subscriber = "accept" }}\n""",
     "NATS": """[app.a.sink.d]\ntype = "nats"
 connection = {{ url = "nats://127.0.0.1:{}", stream = "S", subject = "s.{{topic}}", create_stream = true }}\n""",
 }

@@ -13,7 +13,7 @@ pub(super) fn bench(bench: &Bench) {
         let ours = |topic: String, version: &str| {
             format!(
                 "type = \"mqtt\"\nconnection = {{ url = \"{url}\", qos = {qos}, version = \"{version}\", format = \"raw\", \
-                 topic = \"{topic}\" }}"
+                 topic = \"{topic}\", no_subscriber = \"accept\" }}"
             )
         };
         let config = |round: i64| ours(format!("r{round}/{{key}}"), "5");

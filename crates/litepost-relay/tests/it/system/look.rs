@@ -131,11 +131,12 @@ fn rabbitmq_says_which_exchanges_and_queues_are_there() {
 fn mqtt_says_how_it_confirms_and_what_a_missing_subscriber_means() {
     let broker = Mosquitto::start();
     let url = format!("url = '{}'", broker.url());
-    let found = look("mqtt", &["*"], &url);
+    let found = look("mqtt", &["*"], &format!("{url}, no_subscriber = 'accept'"));
     assert_eq!(found[0], "Found: acknowledged by PUBACK (qos 1); topics need not be created");
     assert!(found[1].starts_with("Weaker: no_subscriber = \"accept\"") && found.len() == 3, "{found:#?}");
     assert!(found[2].starts_with("Found: ") && found[2].contains("queue is full"), "--strict accepts it: {found:#?}");
-    assert_eq!(look("mqtt", &["*"], &format!("{url}, no_subscriber = 'hold'"))[1..], found[2..]);
+    assert_eq!(look("mqtt", &["*"], &url)[1..], found[2..]);
+    assert_eq!(look("mqtt", &["*"], &format!("{url}, retain = true")), found);
     let found = look("mqtt", &["*"], &format!("{url}, no_subscriber = 'hold', qos = 2, per_key_in_flight = 2"));
     assert!(
         found[0].contains("PUBCOMP") && found[1].contains("with qos 2") && found[2].contains("per_key"),

@@ -196,7 +196,11 @@ fn classify(reason: u8, no_subscriber: NoSubscriber, shown: &str) -> Outcome {
     let text = |what: &str| format!("{shown}: {what} ({code})");
     match reason {
         NO_MATCHING_SUBSCRIBERS if no_subscriber == NoSubscriber::Hold => {
-            Outcome::Rejected(Rejection::hold(code.clone(), text("the topic has no subscribers")))
+            let advice = "subscribe to it, or set connection.no_subscriber = \"accept\" to drop such events";
+            Outcome::Rejected(Rejection::hold(
+                code.clone(),
+                format!("{}; {advice}", text("the topic has no subscribers")),
+            ))
         }
         0..=0x7f => Outcome::Delivered,
         // Of this topic, that is: who may not publish at all is told so when connecting.

@@ -37,7 +37,7 @@ pub(super) async fn findings(
     match (settings.no_subscriber, settings.exactly_once) {
         (NoSubscriber::Accept, _) => findings.push(InspectionFinding::weaker(
             "no_subscriber = \"accept\": an event with no current subscriber counts as delivered",
-            "set no_subscriber = \"hold\" with qos 1, or give every consumer a persistent session",
+            "set no_subscriber = \"hold\" with version 5 and qos 1, or give every consumer a persistent session",
         )),
         (NoSubscriber::Hold, true) => findings.push(InspectionFinding::weaker(
             "no_subscriber = \"hold\" with qos 2: some brokers, such as Mosquitto, drop the event without reporting \

@@ -68,9 +68,9 @@ struct Connection {
     #[serde(default)]
     retain: bool,
     /// Handling of events with no subscriber: `accept` marks them delivered; `hold` retries until there is one (with
-    /// Mosquitto, only at QoS 1).
+    /// Mosquitto, only at QoS 1). If unset, `hold`, except with `retain` or version 3.1.1.
     #[serde(default)]
-    no_subscriber: NoSubscriber,
+    no_subscriber: Option<NoSubscriber>,
     /// Message format: `raw`, `json`, `cloudevents` or `cloudevents_binary`.
     #[serde(default)]
     format: Body,
@@ -135,11 +135,10 @@ enum Version {
 }
 
 /// Handling of reason code 0x10, "no matching subscribers".
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, serde::Serialize, schemars::JsonSchema)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, serde::Serialize, schemars::JsonSchema)]
 #[serde(rename_all = "snake_case")]
 enum NoSubscriber {
     /// Mark the event as delivered.
-    #[default]
     Accept,
     /// Retry until there is a subscriber, blocking the event's key. Mosquitto reports missing subscribers only at
     /// QoS 1.
@@ -242,8 +241,11 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
     };
     let tls_root_cert = settings::file(settings, given.tls_root_cert.as_deref(), "tls_root_cert")?;
     let topic = NameTemplate::compile(&given.topic, &TOPIC).map_err(|e| error("topic", &e.to_string()))?;
+    // The broker keeps a retained message for later subscribers, and cannot report missing ones in 3.1.1.
+    let can_hold = !given.retain && given.version == Version::V5;
+    let no_subscriber = given.no_subscriber.unwrap_or(if can_hold { NoSubscriber::Hold } else { NoSubscriber::Accept });
     if given.version == Version::V3 {
-        fits_3_1_1(given.format, given.no_subscriber, &given.headers, given.compression.is_some(), &topic)?;
+        fits_3_1_1(given.format, no_subscriber, &given.headers, given.compression.is_some(), &topic)?;
     }
     Ok(Arc::new(Factory {
         settings: Arc::new(Settings {
@@ -255,7 +257,7 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
             topic,
             exactly_once: given.qos == 2,
             retain: given.retain,
-            no_subscriber: given.no_subscriber,
+            no_subscriber,
             messages: MessageSettings::new(given.format, &given.headers, &HEADERS, given.compression)?,
             packet_bytes_max: given.packet_bytes_max.unwrap_or(PACKET_MAX),
             user,

@@ -296,7 +296,7 @@ fn a_backlog_needs_the_settings_that_the_check_asks_for() {
     let kept = starts.map(|start| {
         let server = start("allow_anonymous true");
         script(&server, "subscribe", "ready/#");
-        let keys = format!("{{ url = '{}', topic = 'ready/{{key}}', no_subscriber = 'hold' }}", server.url());
+        let keys = format!("{{ url = '{}', topic = 'ready/{{key}}' }}", server.url());
         let mut desk = Desk::new("mqtt", "", &keys);
         let findings = crate::brokers::probe::inspect(&desk).unwrap();
         assert!(findings.iter().any(|finding| finding.message.contains("queue is full")), "{findings:#?}");
