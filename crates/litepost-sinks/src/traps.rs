@@ -37,11 +37,10 @@ pub fn compares_quoted_boolean(expression: &str) -> bool {
     shape.contains("V=B") || shape.contains("B=V")
 }
 
-/// Whether `expression` begins with a call of `form_encode`.
+/// Whether `expression` calls `form_encode`.
 #[must_use]
-pub fn is_form(expression: &str) -> bool {
-    let tokens = lex(expression, Dialect::Sqlite).unwrap_or_default();
-    tokens.iter().find(|token| !token.is_blank() && token.text != "(").is_some_and(|first| first.is("form_encode"))
+pub fn calls_form_encode(expression: &str) -> bool {
+    lex(expression, Dialect::Sqlite).is_ok_and(|tokens| tokens.iter().any(|token| token.is("form_encode")))
 }
 
 /// Whether `expression` never names the column `location`.

@@ -37,10 +37,11 @@ fn two_file_sinks_with_one_file_fail_a_strict_check() {
         ("b", &absolute_path),
     ] {
         configure(app, path);
-        let answer = project.litepost(&["check", "--strict"]);
-        assert!(answer.code == 1 && answer.says("is also the file of app.a.sink.first"), "{path}: {answer:#?}");
+        for arguments in [&["check"][..], &["run", "--until-idle"]] {
+            let answer = project.litepost(arguments);
+            assert!(answer.code == 1 && answer.says("is also the file of app.a.sink.first"), "{path}: {answer:#?}");
+        }
     }
-    project.good(&["check"]);
 
     configure("a", "logs/other.jsonl");
     project.good(&["check", "--strict"]);

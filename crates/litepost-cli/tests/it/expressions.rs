@@ -119,7 +119,8 @@ fn check_names_the_line_of_a_mistake() {
 fn the_url_and_the_method_follow_the_event() {
     let status = |request: &str| [404, 410].into_iter().find(|code| request.contains(&format!(" /c/{code}?")));
     let receiver = Receiver::start(move |request| (status(request).unwrap_or(200), String::new()));
-    let methods = "connection.method = { saved = 'put', deleted = 'DELETE' }\nconnection.parallel = 1";
+    let methods = "connection.method = { saved = 'put', deleted = 'DELETE' }\nconnection.parallel = 1\n\
+        connection.delivered_if.404 = 'true'";
     let retry = "retry = { first = '1000h', cap = '1000h' }";
     let project = project_with_sink(&[
         &hook(&receiver, "/c/{key}?v={payload.v.n|0}"),

@@ -134,35 +134,89 @@ fn check_refuses_mistakes_at_their_line() {
 }
 
 #[test]
-fn check_warns_of_traps_and_passes_with_strict() {
+fn a_404_ends_only_the_request_that_its_rule_is_meant_for() {
+    let shared_rule = "connection.delivered_if.404 = '1'";
+    let by_type = "connection.method = { saved = 'PUT', deleted = 'DELETE' }";
+    let by_entry = "connection.requests = [{ when = \"type = 'deleted'\", method = 'DELETE' }, { method = 'PUT' }]";
+    let own_rule = by_entry.replace("'PUT'", "'PUT', delivered_if.404 = '1'");
+    let entry_by_type =
+        "connection.requests = [{ method = { saved = 'PUT', deleted = 'DELETE' }, delivered_if.404 = '1' }]";
+    for (settings, event_type, expected) in [
+        ([by_type, ""], "deleted", "pending"),
+        ([by_type, shared_rule], "deleted", "delivered"),
+        ([by_type, shared_rule], "saved", "pending"),
+        ([by_entry, shared_rule], "deleted", "delivered"),
+        ([by_entry, shared_rule], "saved", "pending"),
+        ([entry_by_type, ""], "saved", "pending"),
+        ([&own_rule, shared_rule], "saved", "delivered"),
+        (["connection.method = 'PUT'", shared_rule], "saved", "delivered"),
+    ] {
+        let receiver = Receiver::start(|_| (404, String::new()));
+        let project = project_with_sink(&[&hook(&receiver, "/{key}"), &settings.join("\n"), RETRY]);
+        insert(&project, &format!("VALUES ('k', '{event_type}', '{{}}')"));
+
+        assert_eq!((fate(&project), receiver.count("")), (expected, 1), "{settings:?} {event_type}");
+        let has_no_rule = settings == [by_type, ""];
+        assert_eq!(project.good(&["blocked", "--json"]).contains("connection.delivered_if.404 = "), has_no_rule);
+    }
+}
+
+#[test]
+fn an_entry_keeps_the_connections_rules_for_other_statuses() {
+    for (own_rule, expected) in [("delivered_if.404 = 'true'", "attempt"), ("delivered_if.2xx = 'true'", "delivered")] {
+        let receiver = Receiver::start(|_| (200, "0".into()));
+        let rules =
+            format!("connection.delivered_if.2xx = \"response = '1'\"\nconnection.requests = [{{ {own_rule} }}]");
+        let project = project_with_sink(&[&hook(&receiver, "/"), &rules, RETRY]);
+        insert_series(&project, 1, "1");
+        assert_eq!(fate(&project), expected, "{own_rule}");
+    }
+}
+
+#[test]
+fn a_form_is_sent_with_its_content_type() {
+    const FORM: &str = "application/x-www-form-urlencoded";
+
+    for (body, setting, expected) in [
+        ("form_encode('a', key)", "", FORM),
+        ("CASE WHEN key IS NULL THEN 'a=' ELSE FORM_ENCODE('a', key) END", "", FORM),
+        ("json_object('query', form_encode('a', key))", "", "application/json"),
+        ("'form_encode'", "", "text/plain"),
+        ("form_encode('a', key)", "connection.content_type = 'text/plain'", "text/plain"),
+    ] {
+        let receiver = Receiver::start(|_| (200, String::new()));
+        let project = project_with_sink(&[&hook(&receiver, "/"), &format!("body = \"{body}\""), setting]);
+        insert(&project, "VALUES ('k', 'saved', '{}')");
+
+        project.good(&["run", "--until-idle"]);
+        let requests = receiver.requests();
+        assert!(requests[0].contains(&format!("content-type: {expected}")), "{body}: {requests:?}");
+    }
+}
+
+#[test]
+fn check_refuses_traps_and_warns_of_a_delete_without_a_rule_for_404() {
     let receiver = Receiver::start(|_| (200, String::new()));
     let project = project_with_sink(&[FILE]);
     project.execute("shop.db", "PRAGMA journal_mode = WAL");
     let reads_404 = "connection.delivered_if.404 = '1'";
-    for (settings, warning) in [
-        (&["connection.method = { gone = 'delete' }"][..], Some("after any 404")),
-        (&["connection.method = 'DELETE'", reads_404], None),
-        (&["connection.requests = [{ method = 'DELETE' }]", reads_404], None),
-        (&["connection.requests = [{ method = 'DELETE', delivered_if.2xx = '1' }]", reads_404], Some("after any 404")),
-        (&["connection.method = 'DELETE'", "connection.requests = [{ method = 'PUT' }]"], None),
-        (&["connection.method = { gone = 'DELETE', saved = 'PUT' }", reads_404], Some("DELETE and another method")),
-        (
-            &["connection.requests = [{ when = '1', method = 'DELETE' }, {}]", reads_404],
-            Some("DELETE and another method"),
-        ),
-        (&["connection.requests = [{ when = '1', method = 'DELETE', delivered_if.404 = '1' }, {}]", reads_404], None),
-        (&["body = \" (FORM_ENCODE('a', key))\""], Some("set connection.content_type")),
-        (&["body = \"form_encode('a', key)\"", "connection.content_type = 'application/x-www-form-urlencoded'"], None),
-        (&["body = \"json_object('query', form_encode('a', key))\""], None),
-        (&["where = \"payload ->> 'paid' = 'true'\""], Some("1 or 0")),
-        (&["connection.requests = [{ when = \"payload ->> 'paid' = 'true'\" }]"], Some("1 or 0")),
-        (&["connection.requests = [{ path = '/{payload.a|payload.b}' }]"], Some("is no placeholder")),
-        (&["connection.headers.X-Id = '{key|id}'"], Some("is no placeholder")),
+    let (fine, warning) = (([0, 0], ""), ([0, 1], "without delivered_if.404"));
+    for (settings, (exit_codes, message)) in [
+        (&["connection.method = { gone = 'delete' }"][..], warning),
+        (&["connection.requests = [{ when = '1', delivered_if.404 = '1' }, { method = 'DELETE' }]"], warning),
+        (&["connection.method = 'DELETE'", reads_404], fine),
+        (&["connection.requests = [{ method = 'DELETE', delivered_if.2xx = '1' }]", reads_404], fine),
+        (&["connection.method = 'DELETE'", "connection.requests = [{ method = 'PUT' }]"], fine),
+        (&["where = \"payload ->> 'paid' = 'true'\""], ([1, 1], "1 or 0")),
+        (&[r#"where = """payload -> 'paid' = '"true"' """"#], fine),
+        (&["connection.requests = [{ when = \"payload ->> 'paid' = 'true'\" }]"], ([1, 1], "1 or 0")),
+        (&["connection.requests = [{ path = '/{payload.a|payload.b}' }]"], ([1, 1], "is no placeholder")),
+        (&["connection.headers.X-Id = '{key|id}'"], ([1, 1], "is no placeholder")),
     ] {
         configure(&project, &[&hook(&receiver, "/"), &settings.join("\n")]);
-        let answer = project.litepost(&["check", "--strict"]);
-        assert_eq!((answer.code, answer.says("warning")), (0, warning.is_some()), "{answer:?}");
-        assert!(warning.is_none_or(|text| answer.says(text)), "{answer:?}");
+        let answers = [&["check"][..], &["check", "--strict"]].map(|arguments| project.litepost(arguments));
+        assert_eq!(answers.each_ref().map(|answer| answer.code), exit_codes, "{answers:?}");
+        assert!(answers[0].says(message), "{answers:?}");
     }
 }
 
@@ -217,17 +271,6 @@ mod system {
             server.kill().and_then(|()| server.wait()).unwrap();
             assert!(answer.code == 1 && answer.says(words), "{answer:?}");
         }
-    }
-}
-
-#[test]
-fn check_notes_a_request_that_drops_the_rule_for_2xx() {
-    let project = Project::new();
-    for (own, is_noted) in [("", false), ("delivered_if.404 = 'true'", true), ("delivered_if.2xx = 'true'", false)] {
-        let sink = "type = 'http'\nconnection.url = 'https://api.example'\nconnection.delivered_if.2xx = 'response'";
-        let request = format!("[[app.shop.sink.api.connection.requests]]\n{own}");
-        project.configure(&format!("[app.shop]\ndatabase = 'shop.db'\n[app.shop.sink.api]\n{sink}\n{request}"));
-        assert_eq!(project.litepost(&["check"]).says("any 2xx counts as delivered"), is_noted, "{own}");
     }
 }
 

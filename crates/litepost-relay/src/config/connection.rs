@@ -112,9 +112,7 @@ pub(crate) fn build(
     if kind.name == "handler" {
         super::handler::complete_settings(&mut settings, app, target, context, problems);
     }
-    if target.expressions.body.is_some() && super::webhook::is_webhook(target) {
-        settings.options.insert("body".into(), true.into());
-    }
+    super::webhook::describe_body(target, &mut settings.options);
     if target.writer_class.is_some() {
         writer::complete_settings(&mut settings, app, target, context, problems)?;
     } else {

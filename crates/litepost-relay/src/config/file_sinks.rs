@@ -13,10 +13,10 @@ use super::spec::{AppSpec, TargetSpec};
 /// A chain of more links is taken for a loop.
 const LINKS_MAX: usize = 40;
 
-/// One warning for each destination whose file an earlier one has, in any app.
-pub(super) fn shared_path_warnings(specs: &[AppSpec], folder: &Path) -> Vec<ConfigProblem> {
+/// One error for each destination whose file an earlier one has, in any app.
+pub(super) fn shared_path_errors(specs: &[AppSpec], folder: &Path) -> Vec<ConfigProblem> {
     let mut owners: HashMap<PathBuf, (&TargetSpec, Option<Span>)> = HashMap::new();
-    let mut warnings = Vec::new();
+    let mut errors = Vec::new();
 
     for target in specs.iter().flat_map(|spec| &spec.targets) {
         let Some((path, span)) = configured_path(target) else { continue };
@@ -30,16 +30,16 @@ pub(super) fn shared_path_warnings(specs: &[AppSpec], folder: &Path) -> Vec<Conf
                     quoted(path),
                     owner.path
                 );
-                let warning = ConfigProblem::warning(key, message).at(span).label("the same file");
-                warnings.push(
-                    warning
+                let error = ConfigProblem::error(key, message).at(span).label("the same file");
+                errors.push(
+                    error
                         .also(owner_span.clone(), "as this")
                         .hint("give each destination its own file, or list all topics in one destination"),
                 );
             }
         }
     }
-    warnings
+    errors
 }
 
 /// The `path` of a `file` destination, and its place in the configuration.

@@ -154,7 +154,9 @@ pub(crate) fn resolve(
     // `doctor` skips the connections, and would fail for any warning.
     if !skip_connections && problems.iter().all(|problem| problem.severity != Severity::Error) {
         problems.extend(specs.iter().zip(&apps).flat_map(|(spec, app)| super::effects::advice(spec, app)));
-        problems.extend(super::file_sinks::shared_path_warnings(&specs, folder));
+    }
+    if !skip_connections {
+        problems.extend(super::file_sinks::shared_path_errors(&specs, folder));
     }
     apps
 }

@@ -1,8 +1,6 @@
-//! Warns of a sink's settings that are valid, but can lose work unnoticed. They may be intended, so they pass `check --strict`.
+//! Finds a sink's settings that are well formed, but can lose work unnoticed. One that may be intended is only advice.
 
-use std::collections::BTreeMap;
-
-use litepost_sinks::traps::{compares_quoted_boolean, ignores_location, is_form, placeholder_as_fallback};
+use litepost_sinks::traps::{compares_quoted_boolean, ignores_location, placeholder_as_fallback};
 use litepost_store::health::DEFAULT_FRESHNESS_MS;
 
 use super::problem::{ConfigProblem, Span};
@@ -13,13 +11,11 @@ use super::webhook::is_webhook;
 
 /// The types whose settings are no templates.
 const TYPES_WITHOUT_TEMPLATES: [&str; 4] = ["exec", "file", "handler", "stdout"];
-const DELETE_ENTRY_HINT: &str = "give DELETE its own entry in `requests`, and set delivered_if.404 only there, as in the REST recipe \
-    of docs/deliver-events/http-apis.md";
 
-/// Warns of likely mistakes in a destination's expressions, templates and webhook requests.
+/// Reports likely mistakes in a destination's expressions, templates and webhook requests.
 pub(super) fn check(target: &TargetSpec, problems: &mut Vec<ConfigProblem>) {
     for setting in [&target.expressions.r#where, &target.expressions.body].into_iter().flatten() {
-        problems.extend(quoted_boolean_warning(&setting.key, setting.value.text(), setting.span.clone()));
+        problems.extend(quoted_boolean_error(&setting.key, setting.value.text(), setting.span.clone()));
     }
 
     let is_sql_database = target.statements;
@@ -39,15 +35,13 @@ pub(super) fn check(target: &TargetSpec, problems: &mut Vec<ConfigProblem>) {
             problems.extend(unchecked_location_warning(&key, text, span.clone()));
         }
         problems.extend(if is_expression {
-            quoted_boolean_warning(&key, text, span)
+            quoted_boolean_error(&key, text, span)
         } else {
-            placeholder_fallback_warning(&key, text, span)
+            placeholder_fallback_error(&key, text, span)
         });
     }
 
     if is_webhook(target) {
-        problems.extend(false_success_warnings(&path, &target.connection));
-        problems.extend(untyped_form_warning(target));
         problems.extend(unreachable_requests_warning(&path, &target.connection));
     }
 }
@@ -88,14 +82,14 @@ fn collect_strings<'a>(path: &str, entry: &'a TomlEntry, strings: &mut Vec<(Stri
     entry.node.iter().for_each(|node| collect_from_node(join(path, &entry.key), node, strings));
 }
 
-fn quoted_boolean_warning(key: &str, expression: &str, span: Option<Span>) -> Option<ConfigProblem> {
+fn quoted_boolean_error(key: &str, expression: &str, span: Option<Span>) -> Option<ConfigProblem> {
     compares_quoted_boolean(expression).then(|| {
-        ConfigProblem::advice(
+        ConfigProblem::error(
             key,
             format!("{key}: ->> returns a JSON boolean as 1 or 0, which never equals 'true' or 'false'"),
         )
         .at(span)
-        .hint("remove the quotes, as in payload ->> 'paid' = true, unless the field is a string")
+        .hint("for a boolean, write payload ->> 'paid' = true; for a string, write payload -> 'paid' = '\"true\"'")
     })
 }
 
@@ -111,113 +105,19 @@ fn unchecked_location_warning(key: &str, expression: &str, span: Option<Span>) -
     })
 }
 
-fn placeholder_fallback_warning(key: &str, template: &str, span: Option<Span>) -> Option<ConfigProblem> {
+fn placeholder_fallback_error(key: &str, template: &str, span: Option<Span>) -> Option<ConfigProblem> {
     placeholder_as_fallback(template).map(|name| {
-        ConfigProblem::advice(key, format!("{key}: the fallback {name:?} is sent as this text, and is no placeholder"))
-            .at(span)
-            .hint("use a value that every event has, such as {key}; a webhook can choose a path with `requests`")
+        ConfigProblem::error(
+            key,
+            format!("{key}: the fallback {name:?} would be sent as this text, and is no placeholder"),
+        )
+        .at(span)
+        .hint("use a value that every event has, such as {key}; a webhook can choose a path with `requests`")
     })
 }
 
 fn find_value<'a>(entries: &'a [TomlEntry], key: &str) -> Option<&'a TomlNode> {
     entries.iter().find(|entry| entry.key == key)?.node.as_ref()
-}
-
-/// For each method of a request, whether it is DELETE. The default is POST.
-fn delete_flags(method: Option<&TomlNode>) -> Vec<bool> {
-    match method.map(|node| &node.value) {
-        Some(TomlValue::Text(name)) => vec![name.eq_ignore_ascii_case("DELETE")],
-        Some(TomlValue::Table(methods_by_event_type)) => {
-            methods_by_event_type.iter().flat_map(|entry| delete_flags(entry.node.as_ref())).collect()
-        }
-        _ => vec![false],
-    }
-}
-
-/// One warning for each rule for 404 that covers a DELETE and another method, for which a 404 is a failure.
-fn shared_404_warnings(
-    path: &str,
-    connection: &[TomlEntry],
-    requests: &[(String, &[TomlEntry])],
-) -> Vec<ConfigProblem> {
-    // By the key of the table that sets it: the rule, and for each method that it covers whether that is DELETE.
-    let mut rules: BTreeMap<&str, (&TomlNode, Vec<bool>)> = BTreeMap::new();
-    for (key, request) in requests {
-        // A request without a `delivered_if` uses the connection's.
-        let has_own_rules = find_value(request, "delivered_if").is_some();
-        let (owner_key, owner_table) = if has_own_rules { (&**key, *request) } else { (path, connection) };
-        if let Some(rule) = find_value(owner_table, "delivered_if").and_then(|node| find_value(node.entries()?, "404"))
-        {
-            let method = find_value(request, "method").or_else(|| find_value(connection, "method"));
-            let (_, flags) = rules.entry(owner_key).or_insert((rule, Vec::new()));
-            flags.extend(delete_flags(method));
-        }
-    }
-
-    rules.retain(|_, (_, flags)| flags.contains(&true) && flags.contains(&false));
-    let warning = |(key, (rule, _)): (&str, (&TomlNode, _))| {
-        let message = format!(
-            "{key}: delivered_if.404 covers DELETE and another method, so a failed save can count as delivered"
-        );
-        ConfigProblem::advice(key, message).at(rule.span.clone()).hint(DELETE_ENTRY_HINT)
-    };
-    rules.into_iter().map(warning).collect()
-}
-
-/// Warns of requests that can take a failure for success: by a 404, or by dropping the connection's rule for 2xx.
-fn false_success_warnings(path: &str, connection: &[TomlEntry]) -> Vec<ConfigProblem> {
-    let requests: Vec<(String, &[TomlEntry])> = match find_value(connection, "requests").map(|node| &node.value) {
-        Some(TomlValue::Array(items)) => {
-            let entries = items.iter().map(|item| item.entries().unwrap_or_default());
-            entries.enumerate().map(|(index, entries)| (format!("{path}.requests[{index}]"), entries)).collect()
-        }
-        // Without `requests`, the connection itself describes the only request.
-        _ => vec![(path.to_owned(), connection)],
-    };
-
-    let dropped_2xx_warning = |(key, request): &(String, &[TomlEntry])| {
-        let own_rules = find_value(request, "delivered_if")?;
-        let has_2xx_rule =
-            |table: &TomlNode| table.entries().is_some_and(|entries| find_value(entries, "2xx").is_some());
-        (!has_2xx_rule(own_rules) && find_value(connection, "delivered_if").is_some_and(has_2xx_rule)).then(|| {
-            ConfigProblem::advice(
-                key,
-                format!("{key}: any 2xx counts as delivered, because its delivered_if replaces the connection's"),
-            )
-            .at(own_rules.span.clone())
-            .hint("repeat delivered_if.2xx in this entry, or set it to \"true\"")
-        })
-    };
-
-    let unchecked_404_warning = |(key, request): &(String, &[TomlEntry])| {
-        let effective_value = |name| find_value(request, name).or_else(|| find_value(connection, name));
-        let method = effective_value("method").filter(|method| delete_flags(Some(method)).contains(&true))?;
-        let has_404_rule =
-            effective_value("delivered_if").and_then(|node| find_value(node.entries()?, "404")).is_some();
-        let message = format!("{key}: a DELETE counts as delivered after any 404, also that of a proxy or a wrong URL");
-        (!has_404_rule).then(|| ConfigProblem::advice(key, message).at(method.span.clone()).hint(DELETE_ENTRY_HINT))
-    };
-
-    let request_warnings =
-        requests.iter().flat_map(|request| [unchecked_404_warning(request), dropped_2xx_warning(request)]).flatten();
-    request_warnings.chain(shared_404_warnings(path, connection, &requests)).collect()
-}
-
-/// Warns if `body` builds a form, but the webhook sets no content type.
-fn untyped_form_warning(target: &TargetSpec) -> Option<ConfigProblem> {
-    let body = target.expressions.body.as_ref().filter(|body| is_form(body.value.text()))?;
-    let headers = find_value(&target.connection, "headers").and_then(TomlNode::entries).unwrap_or_default();
-    let has_content_type = find_value(&target.connection, "content_type").is_some()
-        || headers.iter().any(|header| header.key.eq_ignore_ascii_case("content-type"));
-
-    (!has_content_type).then(|| {
-        ConfigProblem::advice(
-            &body.key,
-            format!("{}: this form is sent as text/plain, so an API may ignore its fields", body.key),
-        )
-        .at(body.span.clone())
-        .hint("set connection.content_type = \"application/x-www-form-urlencoded\"")
-    })
 }
 
 fn unreachable_requests_warning(path: &str, connection: &[TomlEntry]) -> Option<ConfigProblem> {

@@ -1,4 +1,6 @@
-//! The keys of a sink that are easily confused with those of a webhook's `connection`: `headers` and `timeout`.
+//! The keys of a sink that bear on a webhook's `connection`: `body`, `headers` and `timeout`.
+
+use litepost_sinks::traps::calls_form_encode;
 
 use super::keys::DeliveryKeys;
 use super::policy::DeliveryPolicy;
@@ -23,6 +25,16 @@ pub(super) fn is_credential_header(header: &str) -> bool {
 
 pub(super) fn is_webhook(target: &TargetSpec) -> bool {
     target.kind.as_ref().is_some_and(|kind| matches!(&*kind.value, "webhook" | "http"))
+}
+
+/// Tells a webhook that its payloads come from a `body` expression, and whether that builds a form.
+pub(super) fn describe_body(target: &TargetSpec, options: &mut toml::Table) {
+    let Some(body) = target.expressions.body.as_ref().filter(|_| is_webhook(target)) else { return };
+
+    options.insert("body".into(), true.into());
+    if calls_form_encode(body.value.text()) {
+        options.insert("form".into(), true.into());
+    }
 }
 
 /// Warns if the `headers` filter looks like headers to send, because no event would pass it.

@@ -14,7 +14,7 @@ use reqwest::{Method, Response, StatusCode};
 
 use super::Endpoint;
 use super::addresses::RefusedHostError;
-use super::delivered_if::is_redirect_after_acting;
+use super::delivered_if::{DELETED_ALREADY_HINT, is_redirect_after_acting};
 use super::redirect::RedirectLocation;
 use super::route::{RequestRoute, RequestUrl};
 use crate::expression::run_evaluation;
@@ -42,12 +42,11 @@ pub(super) async fn outcome(
 ) -> reqwest::Result<Outcome> {
     let (status, mut body) = (response.status(), Vec::new());
     let location = RedirectLocation::of(&response, &route.target);
-    let Some((key, condition)) = route.delivered_if.condition_for(status) else {
-        let is_deleted = method == Method::DELETE && matches!(status, StatusCode::NOT_FOUND | StatusCode::GONE);
-        let is_delivered = status.is_success() || is_deleted;
+    let Some((key, condition)) = route.delivered_if.condition_for(method, status) else {
+        let is_delivered = status.is_success() || (method == Method::DELETE && status == StatusCode::GONE);
         // The status has already decided.
         let _ = read(&mut response, if is_delivered { DRAIN_MAX } else { ERROR_BODY_MAX }, &mut body).await;
-        let message = || describe(endpoint, route, status, location.as_ref(), &body);
+        let message = || describe(endpoint, route, method, status, location.as_ref(), &body);
         return Ok(if is_delivered { Outcome::Delivered } else { refusal(endpoint, route, &response, message()) });
     };
     read(&mut response, JUDGED_BODY_MAX + 1, &mut body).await?;
@@ -76,7 +75,7 @@ pub(super) async fn outcome(
     };
     // SQLite may quote the response.
     let why = masked(endpoint, location.as_ref(), &rejection.message);
-    let message = format!("{} ({why})", describe(endpoint, route, status, location.as_ref(), &start));
+    let message = format!("{} ({why})", describe(endpoint, route, method, status, location.as_ref(), &start));
     Ok(if status.is_success() {
         Outcome::Rejected(Rejection { message, retry_after_ms: retry_after_ms(&response), ..rejection })
     } else {
@@ -154,6 +153,7 @@ fn masked(endpoint: &Endpoint, location: Option<&RedirectLocation>, text: &str) 
 fn describe(
     endpoint: &Endpoint,
     route: &RequestRoute,
+    method: &Method,
     status: StatusCode,
     location: Option<&RedirectLocation>,
     body: &[u8],
@@ -162,7 +162,8 @@ fn describe(
     if let Some(location) = location {
         message = format!("{message} with Location {}", masked(endpoint, None, &location.display_url));
     }
-    if status.is_redirection() && route.delivered_if.condition_for(status).is_none() {
+    let has_rule = route.delivered_if.condition_for(method, status).is_some();
+    if status.is_redirection() && !has_rule {
         let alternative = if is_redirect_after_acting(status) {
             format!(", or delivered_if.{} if the receiver acts before it redirects", status.as_str())
         } else {
@@ -174,6 +175,9 @@ fn describe(
     if !text.is_empty() {
         message.push_str(": ");
         message.push_str(&text);
+    }
+    if method == Method::DELETE && status == StatusCode::NOT_FOUND && !has_rule {
+        message = format!("{message} (check the URL; {DELETED_ALREADY_HINT})");
     }
     message
 }

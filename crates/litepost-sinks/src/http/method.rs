@@ -59,6 +59,13 @@ impl MethodRule {
         }
     }
 
+    pub(super) fn may_delete(&self) -> bool {
+        match self {
+            Self::One(method) => method == Method::DELETE,
+            Self::ByType(methods_by_type) => methods_by_type.values().any(|method| method == Method::DELETE),
+        }
+    }
+
     /// Whether any events can share the body of one request.
     pub(super) fn allows_batches(&self) -> bool {
         matches!(self, Self::One(method) if has_body(method))

@@ -98,7 +98,8 @@ struct Connection {
     #[serde(default)]
     format: Option<Body>,
     /// `Content-Type` template for the formats `raw` and `cloudevents_binary`, such as `application/xml`. If unset,
-    /// the event's `content-type` header, or else detected from the payload: JSON, text or binary.
+    /// the event's `content-type` header, or else detected from the payload: JSON, a `form_encode` form, text or
+    /// binary.
     #[serde(default)]
     content_type: Option<String>,
     /// Compresses bodies over `above_bytes` (default 1024): `{ algorithm = "zstd" }` or `"gzip"`. Sets the header
@@ -152,6 +153,8 @@ struct Endpoint {
     routes: RequestRoutes,
     /// Whether the sink has a `body` expression.
     has_body: bool,
+    /// Whether that expression calls `form_encode`.
+    builds_form: bool,
     headers: Vec<(HeaderName, ConfiguredHeaderValue)>,
     signer: WebhookSigner,
     /// Configured values that must never appear in a message.
@@ -277,6 +280,7 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
             base,
             routes,
             has_body,
+            builds_form: settings.options.contains_key("form"),
             headers,
             signer: WebhookSigner::new(&given.signing_secrets).map_err(|why| error("signing_secrets", why))?,
             secrets,
@@ -295,8 +299,8 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
         }),
     });
 
-    let warnings = Vec::from_iter(unused_login(&factory.endpoint));
-    Ok(warning::attach(factory, warnings))
+    let warnings = [unused_login(&factory.endpoint), factory.endpoint.routes.missing_404_rule_warning(&given)];
+    Ok(warning::attach(factory, warnings.into_iter().flatten().collect()))
 }
 
 fn unused_login(endpoint: &Endpoint) -> Option<ConnectionWarning> {

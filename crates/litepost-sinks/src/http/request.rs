@@ -130,6 +130,9 @@ pub(super) fn single(
     match &endpoint.content_type {
         _ if !has_body => {}
         Some(template) => set(&mut headers, "content-type", &template.render(event)?)?,
+        None if endpoint.builds_form && message.content_type.starts_with("text/plain") => {
+            set(&mut headers, "content-type", "application/x-www-form-urlencoded")?;
+        }
         None => set(&mut headers, "content-type", &message.content_type)?,
     }
     for (name, value) in &endpoint.headers {

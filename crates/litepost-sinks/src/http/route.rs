@@ -11,12 +11,13 @@ use litepost_core::{Event, EventRef, Rejection};
 use reqwest::Url;
 use serde::Deserialize;
 
-use super::delivered_if::{DeliveredIf, DeliveredIfSetting};
+use super::delivered_if::{DELETED_ALREADY_HINT, DeliveredIf, DeliveredIfSetting};
 use super::method::{MethodRule, MethodSetting};
 use super::url_template::UrlTemplate;
 use super::{Connection, addresses, error};
 use crate::expression::{EventExpression, ExpressionEvaluator};
 use crate::sink::SinkConfigError;
+use crate::warning::ConnectionWarning;
 
 /// One entry of `requests`.
 #[derive(Default, Deserialize, schemars::JsonSchema)]
@@ -28,8 +29,9 @@ pub(super) struct RequestSetting {
     method: Option<MethodSetting>,
     /// Template that is appended to `url`. It begins with `/`.
     path: Option<String>,
-    /// Replaces the connection's `delivered_if`.
-    delivered_if: Option<DeliveredIfSetting>,
+    /// Replaces the connection's `delivered_if` for the statuses that it lists.
+    #[serde(default)]
+    delivered_if: DeliveredIfSetting,
 }
 
 /// An entry of `requests` with the connection's defaults, or just those.
@@ -73,7 +75,7 @@ impl RequestUrl {
 }
 
 impl RequestRoute {
-    /// Combines `entry` with the connection's defaults. In an error, `prefix` begins the keys that the entry sets.
+    /// Combines `entry` with the connection's `url` and `method`. In an error, `prefix` begins the keys that the entry sets.
     fn new(connection: &Connection, entry: &RequestSetting, prefix: &str) -> Result<Self, SinkConfigError> {
         let error_key =
             |name: &str, is_set_in_entry: bool| format!("{}{name}", if is_set_in_entry { prefix } else { "" });
@@ -100,16 +102,16 @@ impl RequestRoute {
         };
 
         let method = entry.method.as_ref();
-        let delivered_if = entry.delivered_if.as_ref();
-        Ok(Self {
-            when,
-            target,
-            methods: MethodRule::new(&error_key("method", method.is_some()), method.unwrap_or(&connection.method))?,
-            delivered_if: DeliveredIf::new(
-                &error_key("delivered_if", delivered_if.is_some()),
-                delivered_if.unwrap_or(&connection.delivered_if),
-            )?,
-        })
+        let methods = MethodRule::new(&error_key("method", method.is_some()), method.unwrap_or(&connection.method))?;
+        let mut delivered_if = DeliveredIf::new(&format!("{prefix}delivered_if"), &entry.delivered_if)?;
+        if methods.may_delete() {
+            delivered_if.restrict_404_to_deletes();
+        }
+        Ok(Self { when, methods, target, delivered_if })
+    }
+
+    fn deletes_without_404_rule(&self) -> bool {
+        self.methods.may_delete() && !self.delivered_if.judges_404()
     }
 }
 
@@ -125,13 +127,13 @@ impl RequestRoutes {
         // The connection's own settings are checked even if every entry replaces them.
         let error_key_prefix = "";
         let default_route = RequestRoute::new(connection, &RequestSetting::default(), error_key_prefix)?;
-        let routes = match &connection.requests {
-            None => vec![Arc::new(default_route)],
+        let mut default_rules = DeliveredIf::new("delivered_if", &connection.delivered_if)?;
+        let mut routes = match &connection.requests {
+            None => vec![default_route],
             Some(_) if connection.batch.is_some() => return Err(error("batch", "cannot be combined with `requests`")),
             Some(entries) if entries.is_empty() => return Err(error("requests", "must have at least one entry")),
             Some(entries) => {
-                let build_route =
-                    |(index, entry)| RequestRoute::new(connection, entry, &format!("requests[{index}].")).map(Arc::new);
+                let build_route = |(index, entry)| RequestRoute::new(connection, entry, &format!("requests[{index}]."));
                 entries.iter().enumerate().map(build_route).collect::<Result<_, _>>()?
             }
         };
@@ -140,7 +142,24 @@ impl RequestRoutes {
         if connection.batch.is_some() && (routes[0].target.is_templated() || !routes[0].methods.allows_batches()) {
             return Err(error("batch", "requires a url without placeholders, and one method: POST, PUT or PATCH"));
         }
+
+        if routes.iter().any(RequestRoute::deletes_without_404_rule) {
+            default_rules.restrict_404_to_deletes();
+        }
+        for route in &mut routes {
+            route.delivered_if.inherit(&default_rules);
+        }
+
+        let routes = routes.into_iter().map(Arc::new).collect();
         Ok(Self { routes, evaluator: Arc::new(ExpressionEvaluator::new(Arc::clone(destination))) })
+    }
+
+    /// Warns of a DELETE that no 404 can end. One that is repeated after a crash gets that answer.
+    pub(super) fn missing_404_rule_warning(&self, connection: &Connection) -> Option<ConnectionWarning> {
+        let key = if connection.requests.is_some() { "requests" } else { "method" };
+        let predicate = "has a DELETE without delivered_if.404, so deleting what is already gone holds its key";
+        let lacks_rule = self.routes.iter().any(|route| route.deletes_without_404_rule());
+        lacks_rule.then(|| ConnectionWarning::new(key, predicate, DELETED_ALREADY_HINT))
     }
 
     /// The parts of the URLs that no message may show.
