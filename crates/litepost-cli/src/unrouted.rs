@@ -2,6 +2,8 @@
 //!
 //! Called by `litepost status` and `litepost doctor`. Invariant: opens files read-only.
 
+use std::collections::BTreeMap;
+
 use litepost_core::Millis;
 use litepost_store::aside::{self, AsideSummary, UnroutedTopic};
 use litepost_store::lanes::DestinationFilter;
@@ -74,13 +76,14 @@ pub(crate) fn describe_unrouted(
         "add the topics to a destination to deliver them (a SQL destination takes only statements unless it sets events_table, and none gets events from before its start), or set retain_unrouted = \"0s\" to drop them",
     ];
 
+    let bytes_by_topic = snapshot.unrouted_bytes()?;
     let groups =
         [configured_topics, unconfigured_topics].into_iter().zip(next_steps).filter(|(topics, _)| !topics.is_empty());
-    Ok(groups.map(|(topics, next_step)| (describe_topics(&topics), next_step)).collect())
+    Ok(groups.map(|(topics, next_step)| (describe_topics(&topics, &bytes_by_topic), next_step)).collect())
 }
 
-/// One sentence with the number of unrouted events, their topics, and how long they are kept.
-fn describe_topics(unrouted: &[&UnroutedTopic]) -> String {
+/// One sentence with the number of unrouted events, their topics, their size, and how long they are kept.
+fn describe_topics(unrouted: &[&UnroutedTopic], bytes_by_topic: &BTreeMap<String, i64>) -> String {
     let listed_topics = unrouted.iter().take(MAX_LISTED_TOPICS);
     let mut topics: Vec<String> =
         listed_topics.map(|topic| format!("{} ({})", output::harmless(&topic.topic), topic.events)).collect();
@@ -96,5 +99,10 @@ fn describe_topics(unrouted: &[&UnroutedTopic]) -> String {
     };
 
     let event_count: i64 = unrouted.iter().map(|topic| topic.events).sum();
-    format!("no destination takes {}: {}; {retention_clause}", output::count(event_count, "event"), topics.join(", "))
+    let size = output::size(unrouted.iter().filter_map(|topic| bytes_by_topic.get(&topic.topic)).sum::<i64>());
+    format!(
+        "no destination takes {}: {}; {size} in all, and {retention_clause}",
+        output::count(event_count, "event"),
+        topics.join(", ")
+    )
 }

@@ -125,7 +125,7 @@ impl TopicCoverage {
                 };
             tracing::warn!(
                 topic = %event_kind.topic,
-                "no destination matches {noun} of this topic; they are kept for `retain_unrouted`, then deleted; \
+                "no destination matches {noun} of this topic; they are kept, unless `retain_unrouted` limits that; \
                  {advice}"
             );
             state.logged_kinds.push(event_kind);

@@ -81,11 +81,11 @@ pub(crate) fn open(store: &PostgresStore) -> Result<Box<dyn LaneWrite>, StoreErr
 }
 
 impl PostgresStore {
-    /// Sets how long unrouted events are kept, in milliseconds: 0 drops them, `None` keeps them for ever.
-    pub fn set_retain_unrouted(&self, retention_ms: Option<i64>) -> Result<(), StoreError> {
+    /// Sets how long unrouted events are kept.
+    pub fn set_retain_unrouted(&self, retention: routing::UnroutedRetention) -> Result<(), StoreError> {
         let db = self.open_db()?;
         let tx = crate::lock::begin_locked(&db, "setting the retention of unrouted events")?;
-        routing::set_retention(&db, retention_ms)?;
+        routing::set_retention(&db, retention)?;
         tx.commit()
     }
 }

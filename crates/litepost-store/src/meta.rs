@@ -91,6 +91,7 @@ families! {
     const ROUTED_UPTO = "routed_upto", Outbox, Moves, "The position up to which unrouted events are recorded";
     const ROUTES_VERSION = "routes_version", Outbox, Moves, "A number that grows with each change of a filter";
     const RETAIN_UNROUTED_MS = "retain_unrouted_ms", Outbox, Moves, "How long unrouted events are kept: milliseconds, or `never`";
+    const UNTAKEN_THROUGH = "untaken_through", Outbox, Stays, "The time up to which no recorded unrouted event is taken";
     const UNROUTED_SUSPENDED = "unrouted_suspended", Outbox, Moves,
         "Present while unrouted events do not expire, because the outbox has only replicas";
     const CANCELLED_PRUNED = "cancelled_pruned", Outbox, Moves, "The number of cancelled events that were pruned";

@@ -34,6 +34,7 @@ mod ranges;
 mod receivers;
 mod removed;
 mod replicas;
+mod retention;
 mod routes;
 mod topics;
 pub mod undelivered;
@@ -60,19 +61,19 @@ pub(crate) use self::receivers::note_rename;
 pub use self::receivers::{DestinationProfile, ReceiverDifferences, SinkRename, compare, renames};
 pub use self::removed::{RemovedSinkReport, pass_removed, withdraw_empty_change};
 pub use self::replicas::{effective_retention, has_event_destination};
+pub use self::retention::{UnroutedRetention, retention, set_retention};
 pub use self::routes::{LedgerEra, filter, first_era, has_other_filter, has_taken, routes_version};
 pub(crate) use self::routes::{holds_keys, in_doubt_through, last_filter_change};
-pub use self::unrouted::{UnroutedCheckpoint, check_upto, retention, set_retention, tend};
+pub use self::unrouted::{UnroutedCheckpoint, check_upto, tend};
 pub use self::unsettled::UnsettledLedgerRows;
 pub use self::writers::check_ledger_change;
 use crate::StoreError;
 use crate::lanes::{DestinationFilter, StartPosition};
 use crate::meta;
 use crate::state::StoredState;
-pub use crate::state::{DistinctEventKinds, EnvelopeVisitor, EventEnvelope, LanePosition, StateTransaction};
-
-/// How long unrouted events are kept unless configured otherwise, in milliseconds.
-pub const DEFAULT_RETAIN_UNROUTED_MS: i64 = 7 * 86_400_000;
+pub use crate::state::{
+    DistinctEventKinds, EnvelopeVisitor, EventEnvelope, ExpiredRecord, LanePosition, StateTransaction, UnroutedExpiry,
+};
 
 const BAD_SETTING: StoreError = StoreError::BadState { table: "litepost_meta", column: "value" };
 

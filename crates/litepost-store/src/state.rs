@@ -13,6 +13,28 @@ use crate::lanes::{CursorRow, Lease, holder_is_gone};
 use crate::operations::AuditAttribution;
 use crate::snapshot::DeadRead;
 
+/// Selects records of unrouted events by the start of their retention.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct UnroutedExpiry {
+    /// Only those that started later.
+    pub after: Millis,
+    /// Only those that started at this time or earlier.
+    pub through: Millis,
+    /// Only those that a destination has taken.
+    pub only_taken: bool,
+}
+
+/// A deleted record of an unrouted event.
+#[derive(Clone, Debug)]
+pub struct ExpiredRecord {
+    /// The event's topic.
+    pub topic: String,
+    /// Whether a destination had taken the event.
+    pub is_taken: bool,
+    /// The start of its retention.
+    pub since: Millis,
+}
+
 /// An open transaction of a [`StoredState`], which is rolled back when dropped.
 pub trait StateTransaction {
     /// Commits.
@@ -186,11 +208,11 @@ pub trait StoredState {
     /// Lets the retention of every recorded event start `now` at the earliest.
     fn restart_retention(&self, now: Millis) -> Result<(), StoreError>;
 
-    /// Whether the retention of a recorded event started at `cutoff` or earlier.
-    fn has_unrouted_since(&self, cutoff: Millis) -> Result<bool, StoreError>;
+    /// Whether the retention of a recorded event started after `after`, and at `through` or earlier.
+    fn has_unrouted_between(&self, after: Millis, through: Millis) -> Result<bool, StoreError>;
 
-    /// Deletes the oldest 500 such records. Returns the topic of each, and whether it was taken.
-    fn delete_unrouted_since(&self, cutoff: Millis) -> Result<Vec<(String, bool)>, StoreError>;
+    /// Deletes the oldest 500 of the records that `expiry` selects.
+    fn delete_unrouted(&self, expiry: UnroutedExpiry) -> Result<Vec<ExpiredRecord>, StoreError>;
 
     /// The events of a destination that are settled although a blocked group may start before them, in order.
     fn settled_in_lines(&self, destination: &str) -> Result<Vec<Seq>, StoreError>;

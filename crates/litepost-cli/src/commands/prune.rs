@@ -127,14 +127,14 @@ fn one(
         store::require_sqlite(location, "--vacuum")?;
     }
     let database = location.to_string();
-    let unrouted = app.map(App::retain_unrouted_ms);
+    let unrouted = app.map(App::unrouted_retention);
     let mut store = match location {
         OutboxLocation::File(path) => LaneStore::open(path)?,
         #[cfg(feature = "postgres")]
         OutboxLocation::Postgres(outbox) => {
             let store = outbox.store();
             let mut lanes = litepost_store::Store::lanes(&store)?;
-            unrouted.map_or(Ok(()), |keep_ms| store.set_retain_unrouted(keep_ms))?;
+            unrouted.map_or(Ok(()), |retention| store.set_retain_unrouted(retention))?;
             let pruned = prune(&mut *lanes, keep, |_| Ok(()))?;
             store.reclaim()?;
             return Ok(PruneOutput { database, pruned, freed_bytes: None, free_bytes: None, can_shrink: None });
@@ -142,7 +142,7 @@ fn one(
     };
     store.keep_reserve()?;
     store.drop_stale_statistics()?;
-    unrouted.map_or(Ok(()), |keep_ms| store.set_retain_unrouted(keep_ms))?;
+    unrouted.map_or(Ok(()), |retention| store.set_retain_unrouted(retention))?;
     let pruned = prune(&mut store, keep, |store| store.checkpoint(CheckpointMode::Passive).map(drop))?;
     let vacuumed = if vacuum { Some(store.vacuum()?) } else { None };
 

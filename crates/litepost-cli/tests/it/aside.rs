@@ -213,7 +213,8 @@ mod system {
 
     #[test]
     fn unrouted_events_are_dropped_only_by_their_retention() {
-        for (keys, left) in [("", vec![]), ("retain_unrouted = 'never'", vec![1])] {
+        for (keys, left) in [("", vec![1]), ("retain_unrouted = '7d'", vec![]), ("retain_unrouted = 'never'", vec![1])]
+        {
             let project = routed(keys, &["a"]);
             write(&project, &[("b", "k", 1), ("a", "k", 2)]);
             settle(&project);
@@ -238,7 +239,9 @@ mod system {
         let (_, metrics) = relay.get("/metrics");
         assert!(metrics.lines().any(|line| line.starts_with("litepost_unrouted_events{") && line.ends_with(" 2")));
         assert!(relay.get("/").1.contains("&lt;b&gt;"));
-        assert!(project.good(&["status"]).contains("no destination takes 2 events: <b> (2); the first is deleted in "));
+        let status = project.good(&["status"]);
+        assert!(status.contains("no destination takes 2 events: <b> (2); "), "{status}");
+        assert!(status.contains(" B in all, and they are kept without a time limit"), "{status}");
         let sink = |name: &str, start: &str| {
             format!(
                 "[app.shop.sink.{name}]\ntype = 'file'\ntopics = ['<b>']\nstart = '{start}'\nconnection.path = '{name}'\n"

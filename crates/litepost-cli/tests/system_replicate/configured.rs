@@ -130,7 +130,7 @@ fn events_do_not_expire_before_the_file_has_a_destination_for_them() {
     assert_eq!(query(&project, "app.db", "UPDATE litepost_unrouted SET since = 1 RETURNING topic"), "orders\norders");
     project.good(&replicate);
 
-    project.configure(&format!("{APP}{}", AUDIT.replace("'*'", "'other'")));
+    project.configure(&format!("{APP}retain_unrouted = '7d'\n{}", AUDIT.replace("'*'", "'other'")));
     project.good(&["run", "--until-idle"]);
     assert!(project.json(&["status"])["set_aside"][0]["unrouted"][0]["expires_at"].is_i64());
     project.configure(&format!("{APP}{AUDIT}"));

@@ -7,7 +7,9 @@ use litepost_store::health::ReachedLimit;
 use litepost_store::lanes::CursorRow;
 use litepost_store::meta;
 use litepost_store::operations::AuditAttribution;
-use litepost_store::routing::{DistinctEventKinds, EnvelopeVisitor, LanePosition, StateTransaction};
+use litepost_store::routing::{
+    DistinctEventKinds, EnvelopeVisitor, ExpiredRecord, LanePosition, StateTransaction, UnroutedExpiry,
+};
 use litepost_store::snapshot::DeadRead;
 use litepost_store::{StoreError, clock};
 use serde_json::Value as Json;
@@ -225,15 +227,19 @@ impl StoredState for Db {
         self.execute(WRITING, "UPDATE litepost_unrouted SET since = $1 WHERE since < $1", &[&now.0]).map(drop)
     }
 
-    fn has_unrouted_since(&self, cutoff: Millis) -> Result<bool, StoreError> {
-        let oldest: Option<i64> = self.query_value(READING, "SELECT min(since) FROM litepost_unrouted", &[])?;
-        Ok(oldest.is_some_and(|since| since <= cutoff.0))
+    fn has_unrouted_between(&self, after: Millis, through: Millis) -> Result<bool, StoreError> {
+        let sql = "SELECT min(since) FROM litepost_unrouted WHERE since > $1";
+        let oldest: Option<i64> = self.query_value(READING, sql, &[&after.0])?;
+        Ok(oldest.is_some_and(|since| since <= through.0))
     }
 
-    fn delete_unrouted_since(&self, cutoff: Millis) -> Result<Vec<(String, bool)>, StoreError> {
-        let sql = "DELETE FROM litepost_unrouted WHERE seq = ANY(ARRAY( \
-            SELECT seq FROM litepost_unrouted WHERE since <= $1 ORDER BY since LIMIT 500)) RETURNING topic, taken <> 0";
-        decode_pairs(&self.query(WRITING, sql, &[&cutoff.0])?)
+    fn delete_unrouted(&self, expiry: UnroutedExpiry) -> Result<Vec<ExpiredRecord>, StoreError> {
+        let sql = "DELETE FROM litepost_unrouted WHERE seq = ANY(ARRAY(SELECT seq FROM litepost_unrouted \
+            WHERE since > $1 AND since <= $2 AND (taken <> 0 OR NOT $3) ORDER BY since LIMIT 500)) RETURNING topic, taken <> 0, since";
+        let rows = self.query(WRITING, sql, &[&expiry.after.0, &expiry.through.0, &expiry.only_taken])?;
+        rows.iter()
+            .map(|row| Ok(ExpiredRecord { topic: row.column(0)?, is_taken: row.column(1)?, since: row.millis(2)? }))
+            .collect()
     }
 
     fn settled_in_lines(&self, destination: &str) -> Result<Vec<Seq>, StoreError> {

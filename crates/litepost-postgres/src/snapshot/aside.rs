@@ -1,11 +1,13 @@
 //! Reads `litepost_aside` and `litepost_unrouted`.
 
+use std::collections::BTreeMap;
+
 use litepost_core::Seq;
 use litepost_store::snapshot::{AsideRead, TopicCount, UnroutedEvent};
 use litepost_store::{StoreError, routing};
 
-use super::PostgresSnapshot;
 use super::events::decode_topic_count;
+use super::{PostgresSnapshot, STORED_EVENTS};
 use crate::db::RowColumns as _;
 
 const DOING: &str = "reading set-aside events";
@@ -29,6 +31,17 @@ impl AsideRead for PostgresSnapshot<'_> {
         let sql = format!("SELECT topic, count(*), min(since) {} GROUP BY topic ORDER BY topic", from_unrouted_sql());
         let any_topic: Option<&str> = None;
         self.query_rows(DOING, &sql, &[&any_topic], decode_topic_count)
+    }
+
+    fn unrouted_bytes(&self) -> Result<BTreeMap<String, i64>, StoreError> {
+        let event_bytes = format!(
+            "SELECT octet_length(payload) + coalesce(octet_length(headers), 0) FROM {STORED_EVENTS} WHERE e.seq = u.seq LIMIT 1"
+        );
+        let sql =
+            format!("SELECT topic, coalesce(sum(({event_bytes})), 0)::bigint {} GROUP BY topic", from_unrouted_sql());
+        let any_topic: Option<&str> = None;
+        let sizes = self.query_rows(DOING, &sql, &[&any_topic], |row| Ok((row.column(0)?, row.column(1)?)))?;
+        Ok(sizes.into_iter().collect())
     }
 
     fn count_unrouted(&self, topic: Option<&str>) -> Result<i64, StoreError> {

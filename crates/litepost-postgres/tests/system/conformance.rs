@@ -38,6 +38,14 @@ impl Harness for Outbox {
     fn limit_pending_bytes(&self, bytes: i64) {
         self.store.set_limit(EnqueueLimit::PendingBytes, Some(bytes)).unwrap();
     }
+
+    fn count_unrouted_records(&self) -> i64 {
+        self.sql("SELECT count(*) FROM litepost_unrouted").trim().parse().unwrap()
+    }
+
+    fn retain_unrouted(&self, retention: litepost_store::routing::UnroutedRetention) {
+        self.store.set_retain_unrouted(retention).unwrap();
+    }
 }
 
 fn create() -> Box<dyn Harness> {

@@ -240,8 +240,8 @@ keys! {
     /// The keys of `[app.NAME]` for events that none of its destinations takes.
     pub struct UnroutedKeys / UnroutedOptions {
         /// How long to keep events that match no destination. If a destination starts to match them within this time,
-        /// it receives them in order. `"0s"` drops them; `"never"` keeps them indefinitely.
-        #[default = "\"7d\""]
+        /// it receives them in order. `"0s"` drops them; `"never"` keeps them even after their delivery.
+        #[default = "until a destination takes them"]
         retain_unrouted: RetentionPeriod,
     }
 }

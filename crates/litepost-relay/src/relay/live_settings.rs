@@ -43,9 +43,9 @@ impl SharedLiveSettings {
 
     /// Stores the size limits and the retention of unrouted events in the file `path`.
     pub(super) fn write_settings(&self, path: &Path, store: &mut LaneStore) -> Result<(), StoreError> {
-        let StoredSettings { keep_ms, limits } = self.stored_settings(path);
+        let StoredSettings { unrouted_retention, limits } = self.stored_settings(path);
         limits.into_iter().try_for_each(|(limit, bytes)| store.set_byte_limit(limit, bytes))?;
-        keep_ms.map_or(Ok(()), |keep_ms| store.set_retain_unrouted(keep_ms))
+        unrouted_retention.map_or(Ok(()), |retention| store.set_retain_unrouted(retention))
     }
 }
 
@@ -54,9 +54,8 @@ pub(super) type FileSettings = (StoredSettings, Option<CaptureDeclaration>);
 /// The settings that a relay stores in an outbox. An absent setting is left as it is.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StoredSettings {
-    /// How many milliseconds unrouted events are kept: 0 drops them, `Some(None)` keeps them for ever.
-    #[allow(clippy::option_option, reason = "absent, unlimited or a time")]
-    pub keep_ms: Option<Option<i64>>,
+    /// How long unrouted events are kept.
+    pub unrouted_retention: Option<litepost_store::routing::UnroutedRetention>,
     /// The size limits. `None` removes one.
     pub limits: Vec<(ByteLimit, Option<i64>)>,
 }

@@ -191,8 +191,8 @@ impl LaneConnection for PostgresLanes {
         for &(limit, bytes) in &settings.limits {
             stores::set_byte_limit(&self.store, limit, bytes)?;
         }
-        if let Some(keep_ms) = settings.keep_ms {
-            self.store.set_retain_unrouted(keep_ms)?;
+        if let Some(retention) = settings.unrouted_retention {
+            self.store.set_retain_unrouted(retention)?;
         }
 
         self.last_stored_settings = settings;

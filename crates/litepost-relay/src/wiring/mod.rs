@@ -12,6 +12,7 @@ use litepost_core::{BreakerPolicy, LaneAssignment, Ordering, PipelineConfig, Top
 use litepost_engine::settings::DestinationSettings;
 use litepost_replicate::changes::CaptureDeclaration;
 use litepost_store::lanes::DestinationFilter;
+use litepost_store::routing::UnroutedRetention;
 
 use crate::config::{self, Config, DeliveryPolicy, Destination, OutboxFile, StartSetting};
 use crate::relay::{self, DestinationConfig, LiveSettings, OutboxConfig, RelayConfig, SourceConfig, StoredSettings};
@@ -21,11 +22,11 @@ use crate::sql_checks::CheckedFactory;
 use crate::stores::OutboxLocation;
 
 impl config::App {
-    /// Its `retain_unrouted`; `None` keeps those events for ever.
+    /// Its `retain_unrouted`.
     #[doc(hidden)]
     #[must_use]
-    pub fn retain_unrouted_ms(&self) -> Option<i64> {
-        stored(self).keep_ms.unwrap_or(Some(litepost_store::routing::DEFAULT_RETAIN_UNROUTED_MS))
+    pub fn unrouted_retention(&self) -> UnroutedRetention {
+        stored(self).unrouted_retention.unwrap_or_default()
     }
 }
 
@@ -62,7 +63,7 @@ impl Config {
             let mut source =
                 source(self, file, changes.filter(|declared| applies_defaults || !declared.tables.is_empty()));
             if applies_defaults {
-                source.live.stored.keep_ms.get_or_insert(Some(litepost_store::routing::DEFAULT_RETAIN_UNROUTED_MS));
+                source.live.stored.unrouted_retention.get_or_insert_default();
             }
             source
         };
@@ -89,8 +90,10 @@ fn stored(app: &config::App) -> StoredSettings {
         (ByteLimit::Headers, &app.limits.max_header_bytes),
         (ByteLimit::Pending, &app.limits.max_pending_bytes),
     ];
+    let retain_unrouted = app.unrouted.retain_unrouted.as_ref();
     StoredSettings {
-        keep_ms: app.unrouted.retain_unrouted.as_ref().map(|given| given.value.0),
+        unrouted_retention: retain_unrouted
+            .map(|given| given.value.0.map_or(UnroutedRetention::Forever, UnroutedRetention::For)),
         limits: limits.into_iter().filter_map(|(limit, given)| Some((limit, given.as_ref()?.value.0))).collect(),
     }
 }

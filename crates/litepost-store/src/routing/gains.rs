@@ -87,7 +87,7 @@ impl<'a> GainedEventSources<'a> {
             }
         })?;
 
-        let keeps_unrouted = unrouted::retention(store)? != Some(0);
+        let keeps_unrouted = super::retention(store)? != Some(0);
         if keeps_unrouted {
             // Later events may be unrouted without a record yet. Those before every destination's start do not count.
             sources.unrouted_recorded_through = unrouted::checked_through(store)?.max(history.earliest_start());

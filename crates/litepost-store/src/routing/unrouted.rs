@@ -1,4 +1,4 @@
-//! Finds the events that no destination takes, records them in `litepost_unrouted`, and ends their retention.
+//! Finds the events that no destination takes, and records them in `litepost_unrouted`.
 //!
 //! Called by housekeeping and by pruning. Invariant: pruning never passes a position that has not been checked against
 //! the current routes, and nothing is deleted while a change is unfinished. The setting `routed_upto` is how far the check is;
@@ -9,17 +9,13 @@ use std::ops::ControlFlow;
 
 use litepost_core::statement::STATEMENT_KIND;
 use litepost_core::{Millis, REPLICATION_TOPIC, Seq, TopicFilter};
-use serde_json::json;
 
+use super::retention::{self, expire_records, retention};
 use super::routes::{self, LaneRoute, RoutingHistory};
-use super::{
-    BAD_SETTING, DEFAULT_RETAIN_UNROUTED_MS, DistinctEventKinds, EventEnvelope, StoredState, read_number, save_setting,
-    scan_events,
-};
+use super::{DistinctEventKinds, EventEnvelope, StoredState, read_number, save_setting, scan_events};
 use crate::StoreError;
 use crate::lanes::{AsideCleanupReport, DestinationFilter};
 use crate::meta;
-use crate::operations::AuditAttribution;
 
 const DOING: &str = "checking for unrouted events";
 
@@ -39,25 +35,6 @@ pub struct UnroutedCheckpoint {
     pub version: i64,
     /// Whether another step would get further.
     pub more: bool,
-}
-
-/// How long unrouted events are kept, in milliseconds; `None` for ever.
-pub fn retention(store: &dyn StoredState) -> Result<Option<i64>, StoreError> {
-    match store.setting(meta::RETAIN_UNROUTED_MS)?.as_deref() {
-        None => Ok(Some(DEFAULT_RETAIN_UNROUTED_MS)),
-        Some("never") => Ok(None),
-        Some(number) => number.parse().map(Some).map_err(|_| BAD_SETTING),
-    }
-}
-
-/// Sets the [`retention`] of unrouted events; `None` keeps them for ever.
-pub fn set_retention(store: &dyn StoredState, retention_ms: Option<i64>) -> Result<(), StoreError> {
-    if retention(store)? == retention_ms {
-        return Ok(());
-    }
-
-    let value = retention_ms.map_or_else(|| "never".to_owned(), |ms| ms.to_string());
-    save_setting(store, meta::RETAIN_UNROUTED_MS, &value)
 }
 
 /// The position that the check for unrouted events has reached.
@@ -220,6 +197,9 @@ fn check_next_events(
     }
 
     store.record_unrouted(&findings, now)?;
+    if findings.iter().any(|(_, _, is_taken)| *is_taken) {
+        retention::search_taken_records_again(store)?;
+    }
     save_setting(store, meta::ROUTED_UPTO, &checkpoint.upto.0)?;
     tx.commit()?;
     Ok((checkpoint, is_filter_changing))
@@ -345,40 +325,4 @@ pub fn tend(
         report.more = true;
     }
     Ok((report, checkpoint))
-}
-
-/// Deletes some records of unrouted events whose retention has ended, unless the routes have changed. Returns how many
-/// it has deleted, and how many of their events no destination had taken.
-fn expire_records(
-    store: &dyn StoredState,
-    expected_routes_version: i64,
-    now: Millis,
-) -> Result<(usize, usize), StoreError> {
-    let Some(retention_ms) = retention(store)? else { return Ok((0, 0)) };
-    let cutoff = Millis(now.0.saturating_sub(retention_ms));
-
-    // The record of an event that has been unrouted since `cutoff`, or for longer, has expired.
-    let has_expired_records = store.has_unrouted_since(cutoff)?;
-    if !has_expired_records {
-        return Ok((0, 0));
-    }
-
-    let tx = store.begin_write(DOING)?;
-    if routes::routes_version(store)? != expected_routes_version {
-        return Ok((0, 0));
-    }
-    let expired_records = store.delete_unrouted_since(cutoff)?;
-
-    let mut dropped_by_topic: BTreeMap<&str, usize> = BTreeMap::new();
-    for (topic, _) in expired_records.iter().filter(|(_, is_taken)| !is_taken) {
-        *dropped_by_topic.entry(topic).or_default() += 1;
-    }
-    if !dropped_by_topic.is_empty() {
-        let attribution =
-            AuditAttribution { actor: "litepost".into(), reason: Some("retain_unrouted has passed".into()) };
-        store.write_audit(&attribution, "drop unrouted", &json!({ "topics": dropped_by_topic }))?;
-    }
-
-    tx.commit()?;
-    Ok((expired_records.len(), dropped_by_topic.values().sum()))
 }

@@ -34,6 +34,12 @@ pub trait Harness {
 
     /// Sets `max_pending_bytes`.
     fn limit_pending_bytes(&self, bytes: i64);
+
+    /// The rows of `litepost_unrouted`, taken or not.
+    fn count_unrouted_records(&self) -> i64;
+
+    /// Sets `retain_unrouted`.
+    fn retain_unrouted(&self, retention: litepost_store::routing::UnroutedRetention);
 }
 
 /// Creates an empty, migrated outbox.
@@ -160,6 +166,7 @@ macro_rules! store_conformance {
             retention::blocked_events_are_retained_from_their_own_settlement,
             routing::a_wider_filter_queues_unrouted_events_before_the_settled_ones,
             routing::unrouted_events_are_deleted_when_their_retention_ends,
+            routing::by_default_only_taken_events_expire,
             routing::what_a_ledger_applied_under_the_old_filter_is_remembered,
             routing::pruning_sets_aside_exactly_the_events_of_blocked_lines,
             routing::pruning_stops_at_a_blocked_line_while_a_gap_follows,

@@ -328,6 +328,7 @@ pub(super) fn dead_letters_are_filtered_and_grouped(create: Create) {
 pub(super) fn unrouted_events_are_counted_and_paged(create: Create) {
     let outbox = deliver(create, &settlement());
     prune(&outbox);
+    outbox.harness.retain_unrouted(litepost_store::routing::UnroutedRetention::For(7 * 86_400_000));
     let mut reader = outbox.store().reader().unwrap();
     let snapshot = reader.snapshot().unwrap();
     let summary = aside::summary(&*snapshot).unwrap();

@@ -6,7 +6,7 @@ use litepost_core::{
     TopicFilter,
 };
 use litepost_store::lanes::{DestinationFilter, RetentionPolicy, StartPosition};
-use litepost_store::routing::{self, ConfiguredDestination, FilterChangeOutcome};
+use litepost_store::routing::{self, ConfiguredDestination, FilterChangeOutcome, UnroutedRetention};
 
 use super::fixture::{D, Outbox, key, settlement, waits};
 use super::{Create, Input};
@@ -70,6 +70,7 @@ pub(super) fn a_wider_filter_queues_unrouted_events_before_the_settled_ones(crea
 
 pub(super) fn unrouted_events_are_deleted_when_their_retention_ends(create: Create) {
     let mut outbox = with_unrouted(create);
+    outbox.harness.retain_unrouted(UnroutedRetention::For(WEEK));
     for (now, gone) in [(WEEK, 0), (WEEK + 1, 2)] {
         let tended = outbox.lanes.tend_aside(20, Millis(now)).unwrap();
         assert_eq!((tended.dropped, tended.deleted as usize), (gone, gone), "at {now}");
@@ -77,6 +78,24 @@ pub(super) fn unrouted_events_are_deleted_when_their_retention_ends(create: Crea
     assert_eq!(prune(&mut outbox), [5]);
     assert_eq!(outbox.audit(), ["litepost drop unrouted - retain_unrouted has passed"]);
     assert_eq!(route(&mut outbox, &["*"]), 0);
+    outbox.healthy();
+}
+
+pub(super) fn by_default_only_taken_events_expire(create: Create) {
+    let mut outbox = with_unrouted(create);
+    let count_records = |outbox: &mut Outbox| {
+        let tended = outbox.lanes.tend_aside(20, Millis(50 * WEEK)).unwrap();
+        assert_eq!((tended.dropped, tended.deleted), (0, 0));
+        outbox.harness.count_unrouted_records()
+    };
+    outbox.harness.retain_unrouted(UnroutedRetention::For(WEEK));
+    outbox.harness.retain_unrouted(UnroutedRetention::UntilTaken);
+    assert_eq!(count_records(&mut outbox), 2);
+    assert_eq!(outbox.read(|state| state.unrouted_bytes()), [("other".to_owned(), 4)].into());
+
+    assert_eq!(route(&mut outbox, &["orders", "other"]), 2);
+    assert_eq!(count_records(&mut outbox), 0);
+    assert_eq!(outbox.audit(), [""; 0]);
     outbox.healthy();
 }
 

@@ -66,7 +66,7 @@ pub(super) async fn unrouted(
         p class="lead" {
             "No destination takes these events. To deliver them, add their topic to a destination's "
             code { "topics" } " or " code { "tables" } " and run " code { "litepost reload" } ". "
-            "Otherwise they are deleted after " code { "retain_unrouted" } "; set it to " code { "\"0s\"" } " to drop them."
+            "To drop them, set " code { "retain_unrouted" } " to a duration, or to " code { "\"0s\"" } "."
         }
         form method="get" role="search" aria-label="Filter the list" {
             (file_picker) (field("topic", "Topic", &query.topic, "text")) button type="submit" { "Filter" }

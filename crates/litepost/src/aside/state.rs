@@ -9,7 +9,9 @@ use litepost_store::StoredState;
 use litepost_store::health::ReachedLimit;
 use litepost_store::lanes::CursorRow;
 use litepost_store::operations::AuditAttribution;
-use litepost_store::routing::{EnvelopeVisitor, EventEnvelope, LanePosition, StateTransaction};
+use litepost_store::routing::{
+    EnvelopeVisitor, EventEnvelope, ExpiredRecord, LanePosition, StateTransaction, UnroutedExpiry,
+};
 use litepost_store::snapshot::DeadRead;
 use rusqlite::{Connection, Params, Row, TransactionBehavior, params};
 use serde_json::Value as Json;
@@ -21,8 +23,6 @@ use crate::lanes::{self};
 use crate::snapshot::SqliteSnapshot;
 
 const WRITING: &str = "applying a routing change";
-const SELECT_EXPIRED_UNROUTED: &str =
-    "SELECT seq FROM main.litepost_unrouted WHERE since <= ?1 ORDER BY since LIMIT 500";
 
 /// A connection, owned or borrowed, as the shared rules use it.
 #[derive(Debug)]
@@ -278,15 +278,16 @@ impl<C: Borrow<Connection>> StoredState for SqliteState<C> {
         self.execute("UPDATE main.litepost_unrouted SET since = ?1 WHERE since < ?1", [now.0]).map(drop)
     }
 
-    fn has_unrouted_since(&self, cutoff: Millis) -> Result<bool, StoreError> {
-        self.exists(SELECT_EXPIRED_UNROUTED, [cutoff.0])
+    fn has_unrouted_between(&self, after: Millis, through: Millis) -> Result<bool, StoreError> {
+        self.exists("SELECT 1 FROM main.litepost_unrouted WHERE since > ?1 AND since <= ?2", [after.0, through.0])
     }
 
-    fn delete_unrouted_since(&self, cutoff: Millis) -> Result<Vec<(String, bool)>, StoreError> {
-        let sql = format!(
-            "DELETE FROM main.litepost_unrouted WHERE seq IN ({SELECT_EXPIRED_UNROUTED}) RETURNING topic, taken"
-        );
-        self.rows(&sql, [cutoff.0], |row| row.try_into())
+    fn delete_unrouted(&self, expiry: UnroutedExpiry) -> Result<Vec<ExpiredRecord>, StoreError> {
+        let sql = "DELETE FROM main.litepost_unrouted WHERE seq IN (SELECT seq FROM main.litepost_unrouted \
+            WHERE since > ?1 AND since <= ?2 AND (taken OR NOT ?3) ORDER BY since LIMIT 500) RETURNING topic, taken, since";
+        self.rows(sql, params![expiry.after.0, expiry.through.0, expiry.only_taken], |row| {
+            Ok(ExpiredRecord { topic: row.get(0)?, is_taken: row.get(1)?, since: Millis(row.get(2)?) })
+        })
     }
 
     /// The destination's events that are settled although a blocked group may start before them, in order.

@@ -15,9 +15,9 @@ use crate::error::{ErrorContext as _, StoreError};
 const MAX_EVENTS_PER_STEP: u32 = 500;
 
 impl LaneStore {
-    /// Sets how long unrouted events are kept, in milliseconds: 0 drops them, `None` keeps them for ever. Stored in the file.
-    pub fn set_retain_unrouted(&mut self, keep_ms: Option<i64>) -> Result<(), StoreError> {
-        routing::set_retention(&self.connection, keep_ms)
+    /// Sets how long unrouted events are kept. Stored in the file.
+    pub fn set_retain_unrouted(&mut self, retention: routing::UnroutedRetention) -> Result<(), StoreError> {
+        routing::set_retention(&self.connection, retention)
     }
 
     /// Whether a destination other than a replica is registered.

@@ -1,5 +1,7 @@
 //! Reads `litepost_aside` and `litepost_unrouted`.
 
+use std::collections::BTreeMap;
+
 use litepost_core::{Millis, Seq};
 use litepost_store::routing;
 use litepost_store::snapshot::{AsideRead, TopicCount, UnroutedEvent};
@@ -29,6 +31,20 @@ impl<Tx> AsideRead for SqliteSnapshot<'_, Tx> {
         self.connection.rows(DOING, &sql, [any_topic], |row| {
             Ok(TopicCount { topic: text(row, 0)?, events: row.get(1)?, since: optional_millis(row, 2)? })
         })
+    }
+
+    fn unrouted_bytes(&self) -> Result<BTreeMap<String, i64>, StoreError> {
+        let any_topic: Option<&str> = None;
+        let [aside_bytes, log_bytes] = ["litepost_aside", "litepost_outbox"].map(|table| {
+            format!(
+                "(SELECT octet_length(payload) + coalesce(octet_length(headers), 0) FROM main.{table} e \
+                 WHERE e.seq = litepost_unrouted.seq)"
+            )
+        });
+        let from_clause = unrouted_from_clause(any_topic);
+        let sql = format!("SELECT topic, sum(coalesce({aside_bytes}, {log_bytes}, 0)) {from_clause} GROUP BY topic");
+        let sizes = self.connection.rows(DOING, &sql, [any_topic], |row| Ok((text(row, 0)?, row.get(1)?)))?;
+        Ok(sizes.into_iter().collect())
     }
 
     fn count_unrouted(&self, topic: Option<&str>) -> Result<i64, StoreError> {

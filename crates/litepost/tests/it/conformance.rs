@@ -45,6 +45,14 @@ impl Harness for Sqlite {
     fn limit_pending_bytes(&self, bytes: i64) {
         limits::set(&mut open(&self.file.path), ByteLimit::Pending, Some(bytes)).unwrap();
     }
+
+    fn count_unrouted_records(&self) -> i64 {
+        open(&self.file.path).query_row("SELECT count(*) FROM litepost_unrouted", [], |row| row.get(0)).unwrap()
+    }
+
+    fn retain_unrouted(&self, retention: litepost_store::routing::UnroutedRetention) {
+        litepost::lanes::LaneStore::open(&self.file.path).unwrap().set_retain_unrouted(retention).unwrap();
+    }
 }
 
 fn create() -> Box<dyn Harness> {
