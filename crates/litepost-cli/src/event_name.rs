@@ -1,6 +1,7 @@
 //! Resolves an argument that names an event by its position or its id.
 //!
-//! An id may be a number too. Invariant: a number is given its second meaning only if the first one names no event.
+//! An id may be a number too, so `seq:` or `id:` can precede it. Invariant: a bare number is given its second meaning only if the
+//! first one names no event.
 
 use litepost_core::Seq;
 use litepost_relay::stores::OutboxLocation;
@@ -10,6 +11,43 @@ use litepost_store::{Snapshot, StoreError};
 use crate::failure::CommandError;
 use crate::output::harmless;
 use crate::store;
+
+/// The prefixes that make a number a position, and an id.
+pub(crate) const PREFIXES: [&str; 2] = ["seq:", "id:"];
+
+/// Fails if one of `names` is a number that is a position in the only outbox, and also the id of another event.
+/// `prefixes` are what the user writes before a number to mean the position, and the id.
+pub(crate) fn refuse_ambiguous_numbers(
+    names: &[String],
+    locations: &[OutboxLocation],
+    [seq_prefix, id_prefix]: [&str; 2],
+) -> Result<(), CommandError> {
+    let numbers: Vec<(&String, Seq)> = names.iter().filter_map(|name| Some((name, Seq(name.parse().ok()?)))).collect();
+    let ([location], [_, ..]) = (locations, &numbers[..]) else { return Ok(()) };
+
+    store::try_sequence_events(location);
+    let ambiguity = store::read(location, |snapshot| {
+        // Ids have no index, so one scan usually saves one for each number.
+        if !snapshot.has_numeric_id()? {
+            return Ok(None);
+        }
+        let head = operations::head(snapshot)?;
+        for &(name, position) in numbers.iter().filter(|(_, position)| *position <= head) {
+            let any_destination = None;
+            if let Some(other) = positions_of(snapshot, name, any_destination)?.into_iter().find(|seq| *seq != position)
+            {
+                return Ok(Some((name, other)));
+            }
+        }
+        Ok(None)
+    })?;
+
+    let Some((name, other)) = ambiguity else { return Ok(()) };
+    Err(CommandError::user(
+        format!("{name} is a position, and also the id of event {other}"),
+        format!("write {seq_prefix}{name} for the position, or {id_prefix}{name} for the id"),
+    ))
+}
 
 /// The outbox and position of an event, for a command that reads numbers as positions. Of several events with one id,
 /// it takes the one that is pending at `destination`, or without a destination the first.
@@ -38,6 +76,15 @@ pub(crate) fn find_by_id(
     locations: &[OutboxLocation],
     destination: Option<&str>,
 ) -> Result<Option<(OutboxLocation, Seq)>, CommandError> {
+    let [seq_prefix, id_prefix] = PREFIXES;
+    let number_after = |prefix| id_or_position.strip_prefix(prefix).filter(|rest| rest.parse::<i64>().is_ok());
+    if let Some(seq) = number_after(seq_prefix).and_then(|number| number.parse().ok()) {
+        let [location] = locations else { return Err(ambiguous_position_error()) };
+        store::try_sequence_events(location);
+        return Ok(Some((location.clone(), Seq(seq))));
+    }
+    let id = number_after(id_prefix).unwrap_or(id_or_position);
+
     let mut matches = Vec::new();
     for location in locations {
         // In PostgreSQL, an event has no position until it is moved from the intake into the log.
@@ -49,7 +96,7 @@ pub(crate) fn find_by_id(
             return Ok(None);
         }
 
-        let positions = store::read(location, |snapshot| positions_of(snapshot, id_or_position, destination))?;
+        let positions = store::read(location, |snapshot| positions_of(snapshot, id, destination))?;
         let max_matches = if destination.is_some() { usize::MAX } else { 1 };
         matches.extend(positions.into_iter().take(max_matches).map(|seq| (location.clone(), seq)));
     }

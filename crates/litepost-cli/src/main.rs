@@ -31,6 +31,7 @@ mod repeated_options;
 mod replicas;
 mod report;
 mod secret_file;
+mod shared_key;
 #[cfg(all(target_os = "linux", target_env = "gnu", target_feature = "crt-static"))]
 mod static_glibc;
 mod status_rows;

@@ -61,6 +61,11 @@ pub(crate) fn report_wait(message: &str) {
 }
 
 impl AuditArgs {
+    /// The same as a dry run.
+    pub(crate) fn preview(&self) -> Self {
+        Self { dry_run: true, ..self.clone() }
+    }
+
     /// Connects to one outbox.
     pub(crate) fn open(&self, location: &OutboxLocation, taking: HandoverArgs) -> Result<Operator, CommandError> {
         let who = AuditAttribution { actor: self.actor(), reason: self.reason.clone() };
@@ -179,6 +184,10 @@ impl ScopeArgs {
             (None, Some(key)) => OperationScope::Key(key.clone()),
             (None, None) => OperationScope::Destination,
         }
+    }
+
+    pub(crate) fn key(&self) -> Option<&str> {
+        self.key.as_deref()
     }
 
     /// As words for people.

@@ -119,6 +119,7 @@ pub(crate) fn adopt(AdoptCommand { place, how }: &AdoptCommand) -> Result<(), Co
 /// Fast-forwards.
 pub(crate) fn fast_forward(command: &FastForwardCommand) -> Result<(), CommandError> {
     let files = [only(&command.place.load(LoadPurpose::Look)?, NAME_ONE)?];
+    crate::event_name::refuse_ambiguous_numbers(command.to.as_slice(), &files, crate::event_name::PREFIXES)?;
     let to = command.to.as_deref().map(|name| crate::event_name::resolve_event(name, &files, None)).transpose()?;
     let (destination, to) = (command.destination.clone(), to.map(|(_, seq)| seq));
     run(&files[0], &command.how, &Operation::FastForward { destination, to, in_place: command.how.in_place })

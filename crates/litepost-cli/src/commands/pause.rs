@@ -10,8 +10,10 @@ use serde_json::json;
 use crate::args::OutboxArgs;
 use crate::failure::CommandError;
 use crate::file_loop::{self, FileResults, NotDone};
+use crate::hints::quoted;
 use crate::operation_args::{AuditArgs, HandoverArgs, ScopeArgs};
-use crate::places::{DopplerWait, OutboxSelection};
+use crate::places::{DopplerWait, OutboxSelection, SelectedOutbox};
+use crate::shared_key::AllFilesArgs;
 use crate::{output, report, store};
 
 const PAUSE: &str = "\
@@ -40,6 +42,8 @@ pub(crate) struct PauseCommand {
 pub(crate) struct ResumeCommand {
     #[command(flatten)]
     flow: PauseArgs,
+    #[command(flatten)]
+    files: AllFilesArgs,
 }
 
 #[derive(Debug, Args)]
@@ -122,8 +126,10 @@ pub(crate) fn pause_everywhere(
 }
 
 /// Resumes.
-pub(crate) fn resume(ResumeCommand { flow: command }: &ResumeCommand) -> Result<(), CommandError> {
+pub(crate) fn resume(ResumeCommand { flow: command, files }: &ResumeCommand) -> Result<(), CommandError> {
     let selection = command.place.load_with_settings(DopplerWait::Brief)?;
+    refuse_shared_hold(command, *files, &selection)?;
+
     let scope = command.of.scope();
     let (results, lines) = resume_everywhere(&selection, &command.destination, &scope, &command.hands, command.taking)?;
 
@@ -139,6 +145,30 @@ pub(crate) fn resume(ResumeCommand { flow: command }: &ResumeCommand) -> Result<
             results.extent()
         ))
     })
+}
+
+/// Fails if the key is held in one tenant's file, and held or paused in another. A pause alone is ended in all, as it was set.
+fn refuse_shared_hold(
+    command: &PauseArgs,
+    files: AllFilesArgs,
+    selection: &OutboxSelection,
+) -> Result<(), CommandError> {
+    let Some(key) = command.of.key() else { return Ok(()) };
+
+    let operation = Operation::Resume { destination: command.destination.clone(), scope: command.of.scope() };
+    let (preview, mut is_held) = (command.hands.preview(), false);
+    let would_resume = |outbox: &SelectedOutbox| {
+        let note_hold = |outcome| is_held |= matches!(outcome, OperationOutcome::Resumed(report) if report.pauses == 0);
+        match preview.run_or_skip(&outbox.location, command.taking, &operation, note_hold) {
+            Ok(()) => Ok(true),
+            Err(NotDone::Failed(error)) => Err(error),
+            Err(_) => Ok(false),
+        }
+    };
+    let ambiguity = files.find_ambiguity(Some(key), &selection.of_destination(&command.destination)?, would_resume)?;
+
+    let command_line = format!("resume {} --key={}", quoted(&command.destination), quoted(key));
+    ambiguity.filter(|_| is_held).map_or(Ok(()), |ambiguity| Err(ambiguity.into_error(&command_line, &command.hands)))
 }
 
 /// Resumes in every outbox file where it is paused; it is an error when it is in none. Answers how many lines flow again.

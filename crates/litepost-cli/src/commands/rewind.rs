@@ -64,6 +64,7 @@ pub(crate) struct RewindCommand {
 
 /// Reads `--to`. An event's id also narrows `files` to its outbox.
 fn target(text: &str, files: &mut Vec<OutboxLocation>) -> Result<RewindTo, CommandError> {
+    event_name::refuse_ambiguous_numbers(&[text.to_owned()], files, event_name::PREFIXES)?;
     let parsed = match text.parse::<i64>() {
         Ok(seq) if seq > 0 => Ok(RewindTo::Seq(Seq(seq))),
         Ok(_) => Err("a seq must be 1 or more".into()),

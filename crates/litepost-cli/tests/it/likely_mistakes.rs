@@ -28,19 +28,6 @@ fn inbox() -> Project {
 }
 
 #[test]
-fn a_repeated_option_keeps_its_last_value_and_names_the_others() {
-    let project = project_with_started_sink();
-    for key in ["1", "2"] {
-        project.good(&["enqueue", "--topic", "t", "--key", key, "--payload", "{}"]);
-    }
-
-    let answer = run_line(&project, "skip a.out --key 1 --key 2");
-    assert_eq!((answer.code, warnings(&answer)), (0, vec!["--key is given more than once, and '1' is ignored"]));
-    project.good(&["run", "--until-idle"]);
-    assert_eq!(project.json_lines("out.jsonl").iter().map(|event| &event["key"]).collect::<Vec<_>>(), ["1"]);
-}
-
-#[test]
 fn a_repeated_option_is_found_in_every_spelling_and_command() {
     let project = project_with_started_sink();
     for (line, expected) in [

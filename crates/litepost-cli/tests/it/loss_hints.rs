@@ -85,7 +85,7 @@ fn the_rewind_for_a_db_dir_covers_all_tables() {
 
 #[test]
 fn the_rewind_after_pruning_starts_at_the_oldest_event() {
-    const REWIND: &str = "litepost rewind shop.copy --lost --to 6";
+    const REWIND: &str = "litepost rewind shop.copy --lost --to seq:6";
     let project = project_with_target("database = 'shop.db'");
     lose_second_order(&project);
     for report in remote_reports(&project) {

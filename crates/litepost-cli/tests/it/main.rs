@@ -65,6 +65,7 @@ mod retry;
 mod rotation;
 mod run;
 mod schema;
+mod selection;
 mod servers;
 mod several_files;
 mod sqloutbox;

@@ -206,7 +206,7 @@ pub fn pruned_loss_remedy(
     let rewind_clause = if is_table {
         String::new()
     } else {
-        format!(" run `litepost rewind {destination} --lost --to {oldest_seq}` to reapply those that remain,")
+        format!(" run `litepost rewind {destination} --lost --to seq:{oldest_seq}` to reapply those that remain,")
     };
     Ok(Some(format!(
         "The missing events before {oldest_seq} are pruned. Restore its data,{rewind_clause} or run \

@@ -38,6 +38,11 @@ impl EventRead for PostgresSnapshot<'_> {
         })
     }
 
+    fn has_numeric_id(&self) -> Result<bool, StoreError> {
+        let sql = format!("SELECT count(*) FROM (SELECT FROM {STORED_EVENTS} WHERE id !~ '[^0-9]' LIMIT 1) found");
+        Ok(self.query_number(DOING, &sql, &[])? > 0)
+    }
+
     fn position_of(&self, id: &str, range: RangeInclusive<Seq>) -> Result<Option<Seq>, StoreError> {
         let sql =
             format!("SELECT seq FROM {STORED_EVENTS} WHERE seq BETWEEN $1 AND $2 AND id = $3 ORDER BY seq LIMIT 1");

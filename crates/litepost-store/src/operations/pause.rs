@@ -7,6 +7,7 @@ use litepost_core::pipeline::{BlockedState, OperatorDecisions};
 use serde::Serialize;
 use serde_json::json;
 
+use super::unfinished_skip::SkipSelection;
 use super::{OperationScope, Operator, PauseRecord, refused};
 use crate::admin::KeyFilter;
 use crate::snapshot::Snapshot;
@@ -34,6 +35,9 @@ impl Operator {
         self.with_exclusive_lanes("pause", destination, |tx| {
             // This pause replaces that of an unfinished command, which would end with the command.
             let is_new_pause = find_pause(&*tx, destination, scope)?.is_none_or(|pause| pause.is_unfinished_command());
+            for pause in unfinished_skips(&*tx, destination, scope)? {
+                tx.write(|tx| tx.delete_pause(destination, &pause.kind, &pause.name))?;
+            }
             // A dry run has no writer.
             if let Some(tx) = tx.writer().filter(|_| is_new_pause) {
                 tx.save_pause(&PauseRecord {
@@ -53,7 +57,8 @@ impl Operator {
     pub fn resume(&mut self, destination: &str, scope: &OperationScope) -> Result<ResumeReport, StoreError> {
         self.with_exclusive_lanes("resume", destination, |tx| {
             let pause = find_pause(&*tx, destination, scope)?;
-            if let Some(pause) = pause.clone().filter(PauseRecord::is_unfinished_command) {
+            let unfinished_skip = unfinished_skips(&*tx, destination, scope)?.into_iter().next();
+            if let Some(pause) = unfinished_skip.or_else(|| pause.clone().filter(PauseRecord::is_unfinished_command)) {
                 return Err(refused(
                     format!("{destination} is paused by an unfinished command; {}", pause.finishing_step()),
                     "to keep its partial result instead, pause the destination yourself and then resume it",
@@ -89,6 +94,19 @@ impl Operator {
             Ok((report, json!({ "scope": scope.kind(), "name": scope.name(), "lines": group_count })))
         })
     }
+}
+
+/// The pauses of unfinished skips, if `scope` is the whole destination.
+fn unfinished_skips(
+    snapshot: &dyn Snapshot,
+    destination: &str,
+    scope: &OperationScope,
+) -> Result<Vec<PauseRecord>, StoreError> {
+    let mut pauses = snapshot.pauses()?;
+    pauses.retain(|pause| {
+        pause.destination == destination && pause.kind == scope.kind() && SkipSelection::of_pause(pause).is_some()
+    });
+    Ok(pauses)
 }
 
 pub(super) fn find_pause(

@@ -23,6 +23,18 @@ async fn audit(base: &str) -> Value {
 }
 
 #[tokio::test]
+async fn a_blank_time_is_refused() {
+    let folder = tempfile::tempdir().unwrap();
+    let file = outbox(folder.path());
+    let base = served(admin(file.clone(), None, 60_000)).await;
+    for (field, blank) in [("until", ""), ("since", " ")] {
+        let (status, answer) = post(&base, "dead/discard", &json!({ "destination": "shop.hook", field: blank })).await;
+        assert_eq!(status, StatusCode::BAD_REQUEST, "{answer}");
+    }
+    assert_eq!(number(&file, "SELECT count(discarded_at) FROM litepost_dead"), 0);
+}
+
+#[tokio::test]
 async fn a_dry_run_tells_and_does_nothing_and_the_deed_is_in_the_audit_log() {
     let folder = tempfile::tempdir().unwrap();
     let file = outbox(folder.path());

@@ -51,6 +51,11 @@ impl<Tx> EventRead for SqliteSnapshot<'_, Tx> {
         self.connection.row(DOING, &sql, params![range.start().0, range.end().0, id], |row| row.get(0).map(Seq))
     }
 
+    fn has_numeric_id(&self) -> Result<bool, StoreError> {
+        let sql = format!("SELECT EXISTS (SELECT 1 FROM {ALL_EVENTS} WHERE id NOT GLOB '*[^0-9]*')");
+        self.connection.value(DOING, &sql, [])
+    }
+
     fn event(&self, seq: Seq) -> Result<Option<EventRef>, StoreError> {
         LogReader::peek(self.connection, seq)
     }

@@ -62,6 +62,13 @@ fn rate(text: &str) -> Result<f64, String> {
 }
 
 impl ReplayCommand {
+    fn refuse_shared_key(&self, outboxes: &[&SelectedOutbox]) -> Result<(), CommandError> {
+        let in_order = if self.in_order { " --in-order" } else { "" };
+        let out_of_order = if self.out_of_order { " --out-of-order" } else { "" };
+        let rate = self.rate.map_or_default(|rate| format!(" --rate={rate}"));
+        self.which.refuse_shared_key(outboxes, &format!("dead replay{in_order}{out_of_order}{rate}"), &self.hands)
+    }
+
     fn replays_all_held_keys(&self) -> bool {
         self.in_order && self.which.by.key.is_none() && self.which.by.topic.is_none()
     }
@@ -155,6 +162,7 @@ fn replay_in_files(
     let operation = Operation::Replay { letters, interval, out_of_order: command.out_of_order };
     operation.validate()?;
     selection.check_operation(&operation)?;
+    command.refuse_shared_key(&outboxes)?;
 
     Ok(file_loop::run(selection, &outboxes, |outbox| {
         let add_outcome = |outcome| replays.add(command, &outbox.location, outcome);
@@ -189,6 +197,7 @@ fn replay_in_order(
         outboxes = selection.of_destination(destination)?;
     }
     let (letters, mut outboxes) = command.which.resolve(outboxes)?;
+    command.refuse_shared_key(&outboxes)?;
     if outboxes.len() > 1 {
         let (chosen_outboxes, other_outboxes) = split_by_letters(outboxes, destination, &scope, &letters.filter)?;
         if command.replays_all_held_keys() {

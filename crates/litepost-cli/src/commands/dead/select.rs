@@ -9,8 +9,10 @@ use litepost_store::dead::DeadFilter;
 use litepost_store::operations::{CommandSelector, DeadLetters};
 
 use crate::failure::CommandError;
+use crate::operation_args::AuditArgs;
 use crate::output::harmless;
 use crate::places::{self, OutboxSelection, SelectedOutbox};
+use crate::shared_key::AllFilesArgs;
 use crate::{flags, hints, store};
 
 /// Dead letters, by number or by what they have in common.
@@ -27,6 +29,8 @@ pub(super) struct DeadSelectionArgs {
     /// Select all dead letters
     #[arg(long)]
     all: bool,
+    #[command(flatten)]
+    files: AllFilesArgs,
 }
 
 /// What dead letters have in common.
@@ -101,8 +105,26 @@ impl DeadSelectionArgs {
         ];
 
         let flags = values.into_iter().filter_map(|(name, value)| Some(format!("--{name}={}", hints::quoted(&value?))));
-        let flags = flags.chain(self.all.then(|| "--all".to_owned()));
+        let flags = flags.chain(self.all.then(|| "--all".to_owned())).chain(self.files.to_flag());
         if self.ids.is_empty() { flags.collect::<Vec<_>>().join(" ") } else { String::new() }
+    }
+
+    /// Fails if `--key` selects open dead letters in several tenants' files. `command` has the other arguments.
+    pub(super) fn refuse_shared_key(
+        &self,
+        outboxes: &[&SelectedOutbox],
+        command: &str,
+        audit: &AuditArgs,
+    ) -> Result<(), CommandError> {
+        let filter = DeadFilter { done: Some(false), limit: 1, ..self.by.filter() };
+        let has_letter = |outbox: &SelectedOutbox| {
+            Ok(!store::read(&outbox.location, |snapshot| snapshot.dead_letters(&filter))?.is_empty())
+        };
+
+        let ambiguity = self.files.find_ambiguity(self.by.key.as_deref(), outboxes, has_letter)?;
+        ambiguity.map_or(Ok(()), |ambiguity| {
+            Err(ambiguity.into_error(&format!("{command} {}", self.filter_arguments()), audit))
+        })
     }
 
     /// The selected dead letters, and those of `outboxes` to look in.

@@ -96,7 +96,7 @@ fn describe_row(StuckRow { database, row, is_shared }: &StuckRow) -> String {
     // `--namespace` skips the row at every destination of its table. If there are several, the hint names one, with
     // the row's position in litepost's log.
     let skip_arguments = match (&row.destination, row.position) {
-        (Some(destination), Some(position)) if *is_shared => format!("{} {position}", quoted(destination)),
+        (Some(destination), Some(position)) if *is_shared => format!("{} --seq {position}", quoted(destination)),
         _ => format!("--namespace={} --seq={}", quoted(&row.namespace), row.seq),
     };
     let hint = match row.reason {

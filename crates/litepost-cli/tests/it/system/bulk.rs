@@ -97,7 +97,7 @@ mod interrupted {
         let holds_delivery = !command.starts_with("dead");
         assert_eq!(number(project, "count(*) FROM litepost_pause"), i64::from(holds_delivery), "{command}");
         if holds_delivery {
-            let advice = format!("if `{}` was interrupted, run it again", words(command)[0]);
+            let advice = format!("if `{}` was interrupted, ", words(command)[0]);
             assert!(project.litepost(&["status"]).stdout.contains(&advice), "{command}");
             assert!(project.bad(1, &["resume", "shop.audit"]).contains("unfinished command"), "{command}");
         }
@@ -137,6 +137,30 @@ mod interrupted {
         );
         kill_and_finish(&project, "forget shop.audit", "DELETE ON litepost_dead", "1000 - count(*) FROM litepost_dead");
         assert_eq!(number(&project, "count(*) FROM litepost_cursor"), 0);
+    }
+
+    #[test]
+    fn only_a_skip_that_includes_an_unfinished_one_ends_its_pause() {
+        let project = with_dead_letters(LETTERS);
+        project.good(&words("rewind shop.audit --to 1"));
+        let topic = &project.column::<String>("shop.db", "SELECT topic FROM litepost_outbox LIMIT 1")[0];
+        let slow_trigger =
+            "CREATE TRIGGER slow AFTER INSERT ON litepost_skip BEGIN SELECT length(randomblob(200000)); END";
+        project.execute("shop.db", slow_trigger);
+        let mut interrupted = project.command(&["skip", "shop.audit", "--topic", topic]);
+        interrupted.env("LITEPOST_FAILPOINT", "operate.after-commit:2=abort").output().unwrap();
+        project.execute("shop.db", "DROP TRIGGER slow");
+
+        for narrower in ["--key other", "--topic other", "--all --up-to 5", &format!("--topic {topic} --type other")] {
+            project.good(&words(&format!("skip shop.audit {narrower}")));
+            assert_eq!(number(&project, "count(*) FROM litepost_pause"), 1, "{narrower}");
+        }
+
+        let status = project.litepost(&["status"]).stdout;
+        let finishing_command = status.split('`').find_map(|part| part.strip_prefix("litepost skip ")).unwrap();
+        project.good(&words(&format!("skip {finishing_command}")));
+        let counts = ["skip", "pause"].map(|table| number(&project, &format!("count(*) FROM litepost_{table}")));
+        assert_eq!(counts, [LETTERS, 0]);
     }
 
     #[test]

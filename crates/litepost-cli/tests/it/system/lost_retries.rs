@@ -106,7 +106,7 @@ fn pruned_retries_are_left_out_only_on_request() {
     project.configure(&config.replace("retain = '1h'", ""));
     project.good(&["prune"]);
     assert_stops(&project);
-    assert!(project.bad(1, &["rewind", "shop.copy", "--lost"]).contains("--lost --to 5"));
+    assert!(project.bad(1, &["rewind", "shop.copy", "--lost"]).contains("--lost --to seq:5"));
     assert_eq!(recover(&project, &["--to", "5"]), "1 4 5");
 }
 

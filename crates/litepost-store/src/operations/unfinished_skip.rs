@@ -1,0 +1,84 @@
+//! The pause that a long `skip` keeps until its last chunk.
+//!
+//! Its name is the skip's selection, so each unfinished skip has its own. Invariant: only a skip that has marked all of those
+//! events ends it.
+
+use litepost_core::Seq;
+use serde::{Deserialize, Serialize};
+
+use super::chunks::pause_while_unfinished;
+use super::types::UNFINISHED_COMMAND;
+use super::{OperationScope, PauseRecord};
+use crate::admin::AdminTx;
+use crate::text::quoted;
+use crate::{StoreError, clock};
+
+/// The events that a skip takes. An absent field selects all.
+#[derive(Debug, Deserialize, Serialize)]
+pub(super) struct SkipSelection {
+    topic: Option<String>,
+    key: Option<String>,
+    #[serde(rename = "type")]
+    kind: Option<String>,
+    up_to: i64,
+}
+
+impl SkipSelection {
+    pub(super) fn new(scope: &OperationScope, kind: Option<&str>, up_to: Seq) -> Self {
+        let (topic, key) = match scope {
+            OperationScope::Destination => (None, None),
+            OperationScope::Topic(topic) => (Some(topic.clone()), None),
+            OperationScope::Key(key) => (None, Some(key.clone())),
+        };
+        Self { topic, key, kind: kind.map(str::to_owned), up_to: up_to.0 }
+    }
+
+    /// The selection of the skip that has set `pause`, if one has.
+    pub(super) fn of_pause(pause: &PauseRecord) -> Option<Self> {
+        serde_json::from_str(&pause.name).ok().filter(|_| pause.is_unfinished_command())
+    }
+
+    fn selectors(&self) -> [(&'static str, Option<&str>); 3] {
+        [("topic", self.topic.as_deref()), ("key", self.key.as_deref()), ("type", self.kind.as_deref())]
+    }
+
+    fn covers(&self, other: &Self) -> bool {
+        let mut selector_pairs = self.selectors().into_iter().zip(other.selectors());
+        self.up_to >= other.up_to && selector_pairs.all(|(own, others)| own.1.is_none() || own == others)
+    }
+
+    fn to_command(&self, destination: &str) -> String {
+        let to_flag = |(name, value): (&str, Option<&str>)| Some(format!("--{name}={}", quoted(value?)));
+        let flags: Vec<String> = self.selectors().into_iter().filter_map(to_flag).collect();
+        let flags = if flags.is_empty() { "--all".to_owned() } else { flags.join(" ") };
+        format!("litepost skip {} {flags} --up-to seq:{}", quoted(destination), self.up_to)
+    }
+
+    pub(super) fn pause(&self, tx: &dyn AdminTx, destination: &str) -> Result<(), StoreError> {
+        let name = serde_json::json!(self).to_string();
+        if tx.pauses()?.iter().any(|pause| pause.destination == destination && pause.name == name) {
+            return Ok(());
+        }
+
+        tx.save_pause(&PauseRecord {
+            destination: destination.into(),
+            kind: OperationScope::Destination.kind().into(),
+            name,
+            paused_at: clock::wall(),
+            actor: UNFINISHED_COMMAND.into(),
+            reason: Some(format!("if `skip` was interrupted, finish it with `{}`", self.to_command(destination))),
+        })
+    }
+
+    /// Ends the pauses of the skips that this finished one includes.
+    pub(super) fn end_covered_pauses(&self, tx: &dyn AdminTx, destination: &str) -> Result<(), StoreError> {
+        for pause in tx.pauses()?.iter().filter(|pause| pause.destination == destination) {
+            if Self::of_pause(pause).is_some_and(|unfinished| self.covers(&unfinished)) {
+                tx.delete_pause(destination, &pause.kind, &pause.name)?;
+            }
+        }
+
+        // A pause that 0.1.8 has stored has no selection.
+        pause_while_unfinished(tx, destination, "skip", /* is_unfinished */ false)
+    }
+}
