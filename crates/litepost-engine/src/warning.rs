@@ -25,6 +25,8 @@ pub struct ConnectionWarning {
     pub hint: String,
     /// Set if the warning applies only where the destination's `timeout` is shorter than this.
     pub needed_timeout: Option<Duration>,
+    /// Whether it is no mere advice.
+    pub fails_strict_check: bool,
     /// Whether the settings alone show that the connection is in clear text.
     is_clear_text: bool,
     /// The certificates and keys that a connection in clear text leaves unread.
@@ -39,6 +41,7 @@ impl ConnectionWarning {
             predicate: predicate.into(),
             hint: hint.into(),
             needed_timeout: None,
+            fails_strict_check: false,
             is_clear_text: false,
             files: Vec::new(),
         }
@@ -48,6 +51,12 @@ impl ConnectionWarning {
     #[must_use]
     pub fn in_clear_text(self) -> Self {
         Self { is_clear_text: true, ..self }
+    }
+
+    /// Makes `check --strict` fail.
+    #[must_use]
+    pub fn strict(self) -> Self {
+        Self { fails_strict_check: true, ..self }
     }
 
     /// Adds the certificates and keys that the setting names.

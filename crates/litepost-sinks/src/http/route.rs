@@ -159,7 +159,7 @@ impl RequestRoutes {
         let key = if connection.requests.is_some() { "requests" } else { "method" };
         let predicate = "has a DELETE without delivered_if.404, so deleting what is already gone holds its key";
         let lacks_rule = self.routes.iter().any(|route| route.deletes_without_404_rule());
-        lacks_rule.then(|| ConnectionWarning::new(key, predicate, DELETED_ALREADY_HINT))
+        lacks_rule.then(|| ConnectionWarning::new(key, predicate, DELETED_ALREADY_HINT).strict())
     }
 
     /// The parts of the URLs that no message may show.

@@ -183,7 +183,7 @@ fn two_files() -> Project {
 #[test]
 fn a_filter_is_checked_in_every_file_before_one_is_changed() {
     let project = two_files();
-    assert!(project.bad(1, &replay_with("--why skipped")).contains("dead letter 2 holds"));
+    assert!(project.bad(1, &replay_with("--why skipped --all-files")).contains("dead letter 2 holds"));
 
     project.good(&replay_with("--why max_attempts"));
     run(&project);

@@ -30,5 +30,8 @@ pub(super) fn outbox_advice(spec: &AppSpec) -> Vec<ConfigProblem> {
 }
 
 fn advice(warning: &ConnectionWarning, key: &str, span: Option<Span>) -> ConfigProblem {
+    if warning.fails_strict_check {
+        return ConfigProblem::warning(key, format!("{key} {}", warning.predicate)).at(span).hint(&warning.hint);
+    }
     Finding::new(&warning.predicate, &warning.hint).at(key, span)
 }

@@ -67,7 +67,10 @@ fn an_exact_mqtt_client_id_is_used_for_delivery_and_never_for_a_check() {
     std::fs::write(&acl, "pattern write devices/%c/#").unwrap();
     let keys = format!("allow_anonymous true\nlog_dest file {}\nacl_file {}", log.display(), acl.display());
     let server = Mosquitto::start_with(&keys);
-    let connection = format!("url = '{}', exact_client_id = 'pump-7', topic = 'devices/pump-7/up'", server.url());
+    let connection = format!(
+        "url = '{}', exact_client_id = 'pump-7', topic = 'devices/pump-7/up', no_subscriber = 'accept'",
+        server.url()
+    );
     let mut desk = Desk::new("mqtt", "", &format!("{{ {connection} }}"));
     let relay = desk.start();
     for _ in 0..2 {

@@ -129,7 +129,7 @@ fn retained(keys: &str) {
     let server = start(1).server;
     let connection = |retain: bool| {
         format!(
-            "{{ url = \"{}\", {keys}, retain = {retain}, user = \"{USER}\", password = \"{PASSWORD}\" }}",
+            "{{ url = \"{}\", {keys}, retain = {retain}, no_subscriber = \"accept\", user = \"{USER}\", password = \"{PASSWORD}\" }}",
             server.url()
         )
     };
@@ -163,7 +163,10 @@ fn over_tls_the_certificate_is_checked() {
     let keys = format!("allow_anonymous false\npassword_file {passwords}\ncertfile {cert}\nkeyfile {key}");
     let server = Mosquitto::start_with(&keys);
     let with = |password: &str| {
-        format!("url = \"mqtts://localhost:{}\", user = \"{USER}\", password = \"{password}\"", server.port())
+        format!(
+            "url = \"mqtts://localhost:{}\", user = \"{USER}\", password = \"{password}\", no_subscriber = \"accept\"",
+            server.port()
+        )
     };
     let connection = with(PASSWORD);
     let mut desk = Desk::new("mqtt", "", &format!("{{ {connection} }}"));
