@@ -7,6 +7,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import sqlite3
 import statistics
 import subprocess
@@ -15,9 +16,10 @@ import tempfile
 import time
 from pathlib import Path
 
-ROUNDS = 7
+IS_QUICK = "LITEPOST_BENCH_QUICK" in os.environ
+ROUNDS = 1 if IS_QUICK else 7
 # The number of tables, and the statements of each.
-SIZES = [(2, 200_000), (8, 50_000), (40, 500)]
+SIZES = [(2, 100)] if IS_QUICK else [(2, 200_000), (8, 50_000), (40, 500)]
 FILL = """
 WITH RECURSIVE ids (id) AS (SELECT 1 UNION ALL SELECT id + 1 FROM ids WHERE id < :count)
 INSERT INTO litepost_outbox (topic, type, payload)

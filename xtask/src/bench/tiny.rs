@@ -23,10 +23,11 @@ const TIMEOUT: [&str; 3] = ["timeout", "--kill-after=10", "15m"];
 const NAMED_PARTS: [(&str, &str); 3] = [("brokers", "sqs sns"), ("drain", "--curve"), ("drain", "--curves")];
 
 /// Every script, with the number of binaries that it takes and the arguments for its sizes.
-const SCRIPTS: [(&str, usize, &str); 19] = [
+const SCRIPTS: [(&str, usize, &str); 20] = [
     (PUSH, 0, "--turns 100 --backlog 0 1000"),
     ("clients/python/benches/writer_bad_link.py", 1, "--seconds=1"),
     ("clients/python/benches/writer_drain.py", 1, "--rows=500 --turns=1"),
+    ("crates/litepost-relay/benches/named_tables.py", 1, ""),
     ("crates/litepost-relay/benches/tenants.py", 1, "--files=60 --seconds=1"),
     ("tests/bench/bulk_commands.py", 1, "100 1000"),
     ("tests/bench/deferred.py", 1, "1"),
