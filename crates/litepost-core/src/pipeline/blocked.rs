@@ -38,7 +38,7 @@ pub(super) struct BlockedEntry {
     longest_ms: i64,
     /// The topic of a key's first event, once that has been rejected.
     first_topic: Option<Arc<str>>,
-    /// The other tables that a table's waiting statements name.
+    /// The tables whose rows a table's waiting statements may read.
     named_tables: BTreeSet<Arc<str>>,
     /// Its place in [`BlockedGroups::obstacles`].
     obstacle: Option<(Arc<str>, Seq)>,
@@ -62,9 +62,11 @@ impl BlockedEntry {
         }
     }
 
-    /// The table whose later readers must wait for this group. A foreign key violation may need one of those readers.
+    /// The table whose later readers must wait for this group.
     fn obstructed_table(&self, group: &OrderingGroup) -> Option<Arc<str>> {
-        let is_rejected = self.row.state == BlockedState::Backoff && !has_foreign_key_error(&self.row);
+        // A foreign key violation uses attempts only if no earlier event can supply the parent. One of the readers may then do so.
+        let may_need_reader = has_foreign_key_error(&self.row) && self.row.attempts > 0;
+        let is_rejected = self.row.state == BlockedState::Backoff && !may_need_reader;
         let is_catching_up = self.row.state == BlockedState::Releasing;
         match group.kind {
             _ if self.waiting.is_empty() || !(is_rejected || is_catching_up) => None,
@@ -261,24 +263,42 @@ impl BlockedGroups {
         self.obstacles_before(table, seq).any(|(group, entry)| entry.has_unsent_before(seq, sent_counts.get(group)))
     }
 
+    /// Whether a statement without a key at `seq` must wait for a key of its own `table`.
+    pub(super) fn has_obstructing_key(
+        &self,
+        table: &Arc<str>,
+        seq: Seq,
+        sent_counts: &HashMap<OrderingGroup, usize>,
+    ) -> bool {
+        self.obstacles_before(table, seq).any(|(group, entry)| {
+            group.kind == OrderingGroupKind::Key && entry.has_unsent_before(seq, sent_counts.get(group))
+        })
+    }
+
     /// Whether `table` has a statement before `seq` that is not about to be sent.
     pub(super) fn is_stuck_before(&self, table: &Arc<str>, seq: Seq) -> bool {
         self.obstacles_before(table, seq).any(|(_, entry)| entry.row.state == BlockedState::Backoff)
     }
 
-    /// Another table whose statements name that of `event`, and are delayed although none of them is rejected.
+    /// A table whose statements read that of `event`, and are delayed although none of them is rejected.
     pub(super) fn find_earlier_reader(
         &self,
         event: &Event,
+        own_group: &OrderingGroup,
         sent_counts: &HashMap<OrderingGroup, usize>,
     ) -> Option<Arc<str>> {
         let is_earlier_reader = |group: &&OrderingGroup| {
             let entry = &self.lines[*group];
-            (entry.row.state == BlockedState::Releasing || is_waiting(&entry.row))
+            *group != own_group
+                && (entry.row.state == BlockedState::Releasing || is_waiting(&entry.row))
                 && entry.named_tables.contains(&event.topic)
                 && entry.has_unsent_before(event.seq, sent_counts.get(*group))
         };
         self.readers.iter().find(is_earlier_reader).map(|group| Arc::from(&*group.name))
+    }
+
+    pub(super) fn reads_table(&self, group: &OrderingGroup, table: &str) -> bool {
+        self.lines.get(group).is_some_and(|entry| entry.named_tables.contains(table))
     }
 
     /// Remembers the tables that a waiting statement of a table's group names.

@@ -55,9 +55,16 @@ impl Pipeline {
         self.table_waits.named_tables = Some(named_tables);
         self.blocked.index_obstacles();
 
-        // The awaited table is not stored, so these groups find it again. A new configuration may have decided the cascades.
-        let has_undecided_cascade = |row: &BlockedGroup| is_in_backoff_with(row, OperatorDecisions::UNDECIDED_CASCADE);
-        for group in self.blocked.matching(|entry| is_waiting(&entry.row) || has_undecided_cascade(&entry.row)) {
+        // The awaited table is not stored, so these groups find it again.
+        for group in self.blocked.matching(|entry| is_waiting(&entry.row)) {
+            self.end_table_wait(&group, now);
+        }
+    }
+
+    /// Retries the statements that wait for `connection.foreign_keys`, which a new configuration may have set.
+    pub fn retry_undecided_cascades(&mut self, now: ClockReading) {
+        for group in self.blocked.matching(|entry| is_in_backoff_with(&entry.row, OperatorDecisions::UNDECIDED_CASCADE))
+        {
             self.end_table_wait(&group, now);
         }
     }
@@ -75,13 +82,17 @@ impl Pipeline {
             return None;
         }
 
-        let earlier_reader = self.blocked.find_earlier_reader(event, sent_counts);
+        let earlier_reader = self.blocked.find_earlier_reader(event, &self.group_of(event), sent_counts);
         if event.key.is_some() {
             // One rejected key must not stop the new rows of its table.
             return earlier_reader.filter(|_| !named_tables.only_inserts(event));
         }
         let is_obstacle = |table: &&Arc<str>| self.blocked.is_obstacle(table, event.seq, sent_counts);
-        named_tables.of(event).iter().find(is_obstacle).cloned().or(earlier_reader)
+        let awaits_own_table = || {
+            self.blocked.has_obstructing_key(&event.topic, event.seq, sent_counts) && !named_tables.only_inserts(event)
+        };
+        let awaited_table = named_tables.of(event).iter().find(is_obstacle).cloned().or(earlier_reader);
+        awaited_table.or_else(|| awaits_own_table().then(|| Arc::clone(&event.topic)))
     }
 
     /// Remembers what other statements need to know of `event`, which waits in the blocked `group`.
@@ -91,6 +102,9 @@ impl Pipeline {
         self.blocked.note_first_event(group, event);
         if event.key.is_none() && group.kind == OrderingGroupKind::Topic {
             self.blocked.note_named_tables(group, &named_tables.of(event));
+            if !self.blocked.reads_table(group, &event.topic) && !named_tables.only_inserts(event) {
+                self.blocked.note_named_tables(group, std::slice::from_ref(&event.topic));
+            }
         }
     }
 

@@ -77,6 +77,7 @@ impl LaneTask {
         if let Some(named_tables) = &self.settings.named_tables {
             pipeline.wait_for_named_tables(Arc::clone(named_tables), clock::now());
         }
+        pipeline.retry_undecided_cascades(clock::now());
         pipeline
     }
 

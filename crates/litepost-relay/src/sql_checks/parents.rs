@@ -9,7 +9,9 @@ use std::time::Duration;
 
 use litepost::StoreError;
 use litepost::connection::{self, AccessMode};
+use litepost_core::pipeline::{BlockedState, OperatorDecisions};
 use litepost_core::{Event, Millis, Seq};
+use litepost_store::admin::KeyFilter;
 
 use crate::stores::OutboxLocation;
 
@@ -85,7 +87,12 @@ fn cursor_if_behind(file: &Path, destination: &str, created_until: Millis) -> Re
             || snapshot.pauses()?.iter().any(|pause| pause.destination == destination && pause.kind == "destination");
 
         let settled_seq = cursors.iter().map(|cursor| cursor.acked).min().unwrap_or(Seq::ZERO);
+        // The cursor has passed blocked events. These are about to be sent.
+        let blocked_groups = KeyFilter::of(destination);
+        let cascading_groups = KeyFilter { error_code: Some(OperatorDecisions::UNDECIDED_CASCADE), ..blocked_groups };
         let is_behind = is_importing
+            || snapshot.key_totals(&cascading_groups)?.keys > 0
+            || snapshot.key_totals(&blocked_groups.in_state(BlockedState::Releasing))?.keys > 0
             || snapshot.envelope(settled_seq.next())?.is_some_and(|next_event| next_event.created_at <= created_until);
         Ok((is_behind && !is_stopped).then_some(settled_seq))
     });

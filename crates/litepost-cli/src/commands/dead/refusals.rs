@@ -16,7 +16,7 @@ const DESCRIBED_MAX: usize = 10;
 const IDS_MAX: usize = 100;
 
 const IN_DOUBT_HINT: &str = "check the destination's data for each dead letter in `litepost dead list --error-code may_be_applied`, \
-    discard those that it has, and then replay all the others in one command";
+    discard those that it has, and then replay all the others by their IDs, in one command";
 
 /// The refusals of each outbox.
 #[derive(Default)]
@@ -59,7 +59,7 @@ impl Refusals {
     pub(super) fn into_edit_result(self) -> Result<(), CommandError> {
         self.fail_with(|refusals| match refusals[0].reason {
             ReplayRefusal::HeldByAnother { .. } => "repeat the edit with --in-order, which replays both".to_owned(),
-            ReplayRefusal::InDoubt { .. } => IN_DOUBT_HINT.to_owned(),
+            ReplayRefusal::InDoubt { .. } | ReplayRefusal::MayBeApplied => IN_DOUBT_HINT.to_owned(),
             _ => "repeat the edit with --out-of-order if it may overwrite newer data".to_owned(),
         })
     }
@@ -95,7 +95,10 @@ fn describe(refusals: &[RefusedReplay]) -> String {
 
 fn replay_hint(refusals: &[RefusedReplay], selection: &str) -> String {
     let is_held = |refusal: &&RefusedReplay| {
-        matches!(refusal.reason, ReplayRefusal::HeldByAnother { .. } | ReplayRefusal::InDoubt { .. })
+        matches!(
+            refusal.reason,
+            ReplayRefusal::HeldByAnother { .. } | ReplayRefusal::InDoubt { .. } | ReplayRefusal::MayBeApplied
+        )
     };
     let misplaced_ids: BTreeSet<i64> = refusals.iter().filter(|one| !is_held(one)).map(|one| one.dead_id).collect();
 
@@ -106,14 +109,17 @@ fn replay_hint(refusals: &[RefusedReplay], selection: &str) -> String {
             ReplayRefusal::HeldByAnother { holding_id } if !misplaced_ids.contains(&holding_id) => {
                 ids_with_holders.extend([refusal.dead_id, holding_id]);
             }
-            ReplayRefusal::InDoubt { .. } => {}
+            ReplayRefusal::InDoubt { .. } | ReplayRefusal::MayBeApplied => {}
             _ => out_of_order_ids.extend([refusal.dead_id]),
         }
     }
     let list = |ids: &BTreeSet<i64>| ids.iter().map(i64::to_string).collect::<Vec<_>>().join(" ");
 
     let mut steps = Vec::new();
-    if refusals.iter().any(|refusal| matches!(refusal.reason, ReplayRefusal::InDoubt { .. })) {
+    if refusals
+        .iter()
+        .any(|refusal| matches!(refusal.reason, ReplayRefusal::InDoubt { .. } | ReplayRefusal::MayBeApplied))
+    {
         steps.push(IN_DOUBT_HINT.to_owned());
     }
     if !ids_with_holders.is_empty() {

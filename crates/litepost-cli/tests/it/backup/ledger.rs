@@ -29,7 +29,10 @@ pub(super) fn uncertain(project: &Project) -> String {
 }
 
 pub(super) fn replay_all(project: &Project) {
-    project.good(&["dead", "replay", "--destination", "shop.copy"]);
+    let open_ids = "SELECT dead_id || '' FROM litepost_dead WHERE replayed_at IS NULL AND discarded_at IS NULL";
+    let ids = project.column::<String>("shop.db", open_ids);
+    let command = ["dead", "replay", "--destination", "shop.copy"].into_iter().chain(ids.iter().map(String::as_str));
+    project.good(&command.collect::<Vec<_>>());
     run(project);
 }
 

@@ -55,3 +55,23 @@ fn a_child_waits_too_and_keeps_its_order_with_the_parent() {
     assert_eq!(deliver(&project).0, 0);
     assert_eq!(project.column::<i64>("copy.db", "SELECT n FROM notes"), [1]);
 }
+
+#[test]
+fn the_tables_of_a_db_dir_continue_in_order_once_it_is_set() {
+    let project = shop_with("db_dir = 'data'", "");
+    project.execute("copy.db", "DROP TABLE notes; CREATE TABLE notes (n REFERENCES orders ON DELETE CASCADE)");
+    for (table, sql) in [
+        ("orders", "INSERT INTO orders VALUES (1)"),
+        ("notes", "INSERT INTO notes VALUES (1)"),
+        ("orders", "INSERT INTO orders SELECT 10 + count(*) FROM notes"),
+    ] {
+        std::thread::sleep(std::time::Duration::from_millis(2));
+        enqueue(&project, table, None, sql);
+    }
+    assert_eq!(deliver(&project).0, 1);
+
+    project.configure(&(project.read("litepost.toml") + "connection.foreign_keys = true"));
+    let orders = || project.column::<i64>("copy.db", "SELECT id FROM orders ORDER BY id");
+    project.relay().until("both orders have arrived", |_| orders().len() == 2);
+    assert_eq!(orders(), [1, 11]);
+}

@@ -109,3 +109,55 @@ mod system {
         }
     }
 }
+
+/// Two keyless INSERTs are dead letters 1 and 2, and an UPDATE of both rows has followed them.
+fn shop_with_followed_inserts() -> Project {
+    let project = shop("");
+    project.execute(
+        "copy.db",
+        "DROP TABLE wallets; CREATE TABLE wallets (id INTEGER PRIMARY KEY, owner, balance);
+         CREATE TRIGGER wallet BEFORE INSERT ON wallets WHEN new.id IN refused BEGIN SELECT raise(ABORT, 'refused'); END",
+    );
+    refuse(&project, &[1, 2]);
+    for id in [1, 2] {
+        enqueue(&project, "wallets", None, &format!("INSERT INTO wallets (id, owner, balance) VALUES ({id}, 7, 10)"));
+    }
+    enqueue(&project, "wallets", None, "UPDATE wallets SET balance = balance + 1 WHERE owner = 7");
+    deliver(&project);
+    refuse(&project, &[]);
+    project
+}
+
+#[test]
+fn a_follower_waits_for_every_insert_that_it_has_missed() {
+    let project = shop_with_followed_inserts();
+    for dead_id in ["2", "1"] {
+        project.good(&["dead", "replay", dead_id]);
+        deliver(&project);
+    }
+    assert_eq!(deliver(&project), (0, vec![11, 11]));
+}
+
+#[test]
+fn a_replayed_insert_keeps_its_place_when_its_dead_letter_is_purged() {
+    let project = shop_with_followed_inserts();
+    project.good(&["dead", "replay", "1", "2"]);
+    project.good(&["dead", "purge", "--older-than", "0s"]);
+    deliver(&project);
+    assert_eq!(deliver(&project), (0, vec![11, 11]));
+}
+
+#[test]
+fn a_filter_replays_no_statement_that_may_be_applied() {
+    let project = shop("");
+    refuse(&project, &[10, 20]);
+    set_balances(&project, &[(1, 10), (2, 20)]);
+    deliver(&project);
+    refuse(&project, &[]);
+    project.execute("shop.db", "UPDATE litepost_dead SET error_code = 'may_be_applied' WHERE key = '1'");
+
+    assert!(project.bad(1, &["dead", "replay", "--destination", "shop.copy"]).contains("may have applied it"));
+    assert_eq!(deliver(&project).1, [0, 20]);
+    project.good(&["dead", "replay", "--error-code", "may_be_applied"]);
+    assert_eq!(deliver(&project), (0, vec![10, 20]));
+}

@@ -81,3 +81,33 @@ fn a_statement_in_a_db_dir_sees_the_whole_backlog_of_a_table_that_it_names() {
     assert_eq!(deliver(&project).0, 0);
     assert_eq!(numbers(&project, "totals"), [3_000]);
 }
+
+#[test]
+fn a_keyless_update_keeps_its_place_among_the_keys_of_its_own_table() {
+    let project = shop_with("database = 'shop.db'", "");
+    refuse(&project, &[10]);
+    set_balances(&project, &[(1, 10)]);
+    enqueue(&project, "wallets", None, "UPDATE wallets SET balance = balance + 1");
+    set_balances(&project, &[(2, 50)]);
+    assert_eq!(deliver(&project), (1, vec![0, 0]));
+
+    refuse(&project, &[]);
+    project.good(&["retry", "shop.copy", "--key", "1"]);
+    assert_eq!(deliver(&project), (0, vec![11, 50]));
+}
+
+#[test]
+fn a_statement_waits_for_a_child_whose_parent_is_rejected() {
+    let project = shop_with("database = 'shop.db'", "");
+    project.configure(&(project.read("litepost.toml") + "connection.foreign_keys = true"));
+    project.execute("copy.db", "DROP TABLE notes; CREATE TABLE notes (n REFERENCES orders)");
+    refuse(&project, &[1]);
+    write(&project, "orders", "INSERT INTO orders VALUES (1)");
+    write(&project, "notes", "INSERT INTO notes VALUES (1)");
+    write(&project, "totals", "INSERT INTO totals SELECT count(*) FROM notes");
+    assert_eq!((deliver(&project).0, numbers(&project, "totals")), (1, vec![]));
+
+    refuse(&project, &[]);
+    project.good(&["retry", "shop.copy"]);
+    assert_eq!((deliver(&project).0, numbers(&project, "totals")), (0, vec![1]));
+}

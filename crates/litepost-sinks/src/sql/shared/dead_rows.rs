@@ -89,9 +89,9 @@ impl DeadRows {
         let Some(rows) = self.rows.read(connection, statement).await? else { return Ok(RowVerdict::Send) };
 
         let mut passed_ids = HashSet::new();
-        let original_seq = table.index.original_seq(event);
+        let original_seq = table.index.original_seq(event, &rows);
         while let Some(Dependency { letter, missing_row }) =
-            table.index.find_dependency(original_seq, &rows, &passed_ids)
+            table.index.find_dependency(original_seq, (&rows, event.only_for.is_some()), &passed_ids)
         {
             if missing_row.as_ref().is_some_and(|lookup| table.found_rows.contains(&lookup.hash)) {
                 passed_ids.insert(letter.dead_id);
@@ -187,7 +187,8 @@ impl DeadRows {
             if let Some((DeadTable { index, .. }, rows)) =
                 table.zip(sent_replays.get(&event.seq)).filter(|_| !open_ids.is_empty())
             {
-                follower_ids.extend(index.followers(index.original_seq(event), rows).filter(|id| open_ids.remove(id)));
+                follower_ids
+                    .extend(index.followers(index.original_seq(event, rows), rows).filter(|id| open_ids.remove(id)));
             }
         }
 

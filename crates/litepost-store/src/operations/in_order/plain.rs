@@ -7,12 +7,13 @@
 use std::collections::HashSet;
 use std::time::Duration;
 
+use litepost_core::pipeline::OperatorDecisions;
 use serde_json::{Value as Json, json};
 
 use super::go_ahead::replay_group;
 use super::groups::is_unresolved;
 use super::key_history::LaneStates;
-use super::plan::{RefusedReplay, ReplayPlan, SelectedLetter};
+use super::plan::{RefusedReplay, ReplayPlan, ReplayRefusal, SelectedLetter};
 use super::{InOrderReplayReport, InOrderReplayRequest};
 use crate::StoreError;
 use crate::admin::CommitOrder;
@@ -93,11 +94,29 @@ impl Operator {
         self.read(|snapshot| filter.ids.iter().try_for_each(|id| read_unresolved_letter(snapshot, *id).map(drop)))?;
         let (selected_rows, _) =
             self.admin.select_dead(&DeadFilter { limit: u32::MAX, ..unresolved_in_log_order(filter) })?;
-        let selected_ids = selected_rows.map(|row| row.map(|(dead_id, _)| dead_id)).collect::<Result<_, _>>()?;
+        let mut selected_ids: HashSet<i64> =
+            selected_rows.map(|row| row.map(|(dead_id, _)| dead_id)).collect::<Result<_, _>>()?;
+
+        let mut refusals = self.refuse_unchecked_letters(filter)?;
+        refusals.retain(|refusal| selected_ids.remove(&refusal.dead_id));
 
         let mut plans = self.plan_replays(filter.destination.as_deref(), selected_ids, options.out_of_order)?;
         keep_oldest(&mut plans, filter.limit);
-        self.run_replays(plans, options, on_chunk)
+        refusals.extend(self.run_replays(plans, options, on_chunk)?);
+        refusals.sort_unstable_by_key(|refusal| refusal.dead_id);
+        Ok(refusals)
+    }
+
+    /// The dead letters in doubt that `filter` takes without naming them.
+    fn refuse_unchecked_letters(&self, filter: &DeadFilter) -> Result<Vec<RefusedReplay>, StoreError> {
+        if !filter.ids.is_empty() || filter.error_code.is_some() {
+            return Ok(Vec::new());
+        }
+
+        let error_code = Some(OperatorDecisions::MAY_BE_APPLIED.to_owned());
+        let in_doubt = DeadFilter { error_code, done: Some(false), limit: u32::MAX, ..filter.clone() };
+        let letters = self.read(|snapshot| snapshot.dead_letters(&in_doubt))?;
+        Ok(letters.iter().map(|letter| RefusedReplay::new(letter, ReplayRefusal::MayBeApplied)).collect())
     }
 
     /// Carries out `plans`, as described at [`Operator::replay_each`].

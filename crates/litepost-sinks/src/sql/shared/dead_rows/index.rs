@@ -80,21 +80,26 @@ impl RowIndex {
     }
 
     /// The position of `event`, or that of its first dead letter if it is a replay.
-    pub(super) fn original_seq(&self, event: &Event) -> Seq {
-        let replayed_seq = self.original_seqs.get(&fnv1a(event.id.as_bytes())).filter(|_| event.only_for.is_some());
-        replayed_seq.map_or(event.seq, |seq| event.seq.min(*seq))
+    pub(super) fn original_seq(&self, event: &Event, rows: &StatementRows) -> Seq {
+        match self.original_seqs.get(&fnv1a(event.id.as_bytes())) {
+            _ if event.only_for.is_none() => event.seq,
+            Some(seq) => event.seq.min(*seq),
+            // Its dead letter is purged. An INSERT must not follow those that wait for its row.
+            None if rows.is_insert => Seq::ZERO,
+            None => event.seq,
+        }
     }
 
     /// Finds a dead letter before `original_seq`, not among `passed_ids`, that a statement with these `rows` may have to follow.
     pub(super) fn find_dependency(
         &self,
         original_seq: Seq,
-        rows: &StatementRows,
+        (rows, is_replay): (&StatementRows, bool),
         passed_ids: &HashSet<i64>,
     ) -> Option<Dependency> {
         let is_earlier =
             |dead: &DeadStatement| self.original_seqs.get(&dead.id_hash).is_some_and(|seq| *seq < original_seq);
-        let mut overlaps = self.overlaps(rows);
+        let mut overlaps = self.overlaps(rows, is_replay);
         let (dead, missing_row) =
             overlaps.find(|(dead, _)| !passed_ids.contains(&dead.letter.dead_id) && is_earlier(dead))?;
         Some(Dependency { letter: dead.letter, missing_row: missing_row.cloned() })
@@ -104,7 +109,7 @@ impl RowIndex {
     pub(super) fn followers<'s>(&'s self, original_seq: Seq, rows: &'s StatementRows) -> impl Iterator<Item = i64> {
         let is_later =
             move |dead: &DeadStatement| self.original_seqs.get(&dead.id_hash).is_some_and(|seq| *seq > original_seq);
-        self.overlaps(rows)
+        self.overlaps(rows, /* is_replay */ true)
             .filter(move |(dead, _)| dead.has_followed && is_later(dead))
             .map(|(dead, _)| dead.letter.dead_id)
     }
@@ -113,6 +118,7 @@ impl RowIndex {
     fn overlaps<'s>(
         &'s self,
         rows: &'s StatementRows,
+        is_replay: bool,
     ) -> impl Iterator<Item = (&'s DeadStatement, Option<&'s Arc<RowLookup>>)> {
         let is_subset = |some: &Row, all: &Row| some.values.iter().all(|value| all.values.contains(value));
 
@@ -136,8 +142,8 @@ impl RowIndex {
             let candidates = selection.values.iter().map(|value| self.inserts_by_value.get(value));
             self.newest_first(candidates.min_by_key(|ids| ids.map(Vec::len)).flatten()).filter_map(move |dead| {
                 let inserted_row = dead.rows.rows.iter().find(|row| is_subset(selection, row))?;
-                // An UPDATE that finds other rows is sent, or its replay would overwrite their later changes.
-                let awaited_row = if rows.is_delete { inserted_row } else { selection };
+                // A new UPDATE that finds other rows is sent, or its replay would overwrite their later changes.
+                let awaited_row = if rows.is_delete || is_replay { inserted_row } else { selection };
                 Some((&dead.statement, awaited_row.lookup.as_ref()))
             })
         });
