@@ -136,10 +136,16 @@ impl Housekeeping {
         Self { settled: earlier.events, due_at: now.plus(EVERY_MS), deferred_until: Some(earlier.until), ..self }
     }
 
-    /// Turns on the records that `retain` needs, before the first settlement.
+    /// Stores the retention, and turns on the records that `retain` needs, before the first settlement.
     pub(crate) fn start(&mut self, connection: &mut dyn LaneConnection) {
+        if connection.leaves_housekeeping() {
+            return;
+        }
+
+        if let Err(error) = litepost_store::retention::save_policy(connection.lanes().stored(), self.keep) {
+            self.log_error(&error, "cannot store the retention");
+        }
         if self.keep.retain_ms > Some(0)
-            && !connection.leaves_housekeeping()
             && let Err(error) = connection.lanes().track_retention(self.keep, clock::wall())
         {
             self.log_error(&error, "cannot record when events are settled");

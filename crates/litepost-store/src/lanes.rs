@@ -156,7 +156,7 @@ pub enum SettlementOutcome {
 }
 
 /// Which events are kept after every destination has settled them. An event stays while either limit keeps it.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct RetentionPolicy {
     /// Keeps the events that the last destination settled less than this many milliseconds ago; `None` keeps none by
     /// age.

@@ -95,6 +95,7 @@ families! {
     const UNROUTED_SUSPENDED = "unrouted_suspended", Outbox, Moves,
         "Present while unrouted events do not expire, because the outbox has only replicas";
     const CANCELLED_PRUNED = "cancelled_pruned", Outbox, Moves, "The number of cancelled events that were pruned";
+    const RETENTION = "retention", Outbox, Moves, "JSON: the retention of the relay that has started last, for a `prune` without its configuration";
     const RETAIN_CURSORS = "retain:cursors", Outbox, Moves, "JSON: pairs of a position and the time by which every lane had passed it";
     const RETAIN_CURRENT = "retain:current", Outbox, Moves, "The prefix of the `retain:line:` rows that settlements write now";
     const RETAIN_FORMER = "retain:former", Outbox, Moves,

@@ -11,6 +11,7 @@ use litepost_core::{Millis, Seq};
 
 use crate::StoreError;
 use crate::StoredState;
+use crate::lanes::RetentionPolicy;
 use crate::meta;
 
 const DOING: &str = "recording when events were settled";
@@ -22,6 +23,22 @@ const MAX_DELETE_BATCHES: u32 = 10;
 
 /// Pairs of a position and the time by which every lane had passed it, oldest first.
 type RetentionMarks = Vec<(i64, i64)>;
+
+/// The policy that a relay has stored, if one has.
+pub fn load_policy(store: &dyn StoredState) -> Result<Option<RetentionPolicy>, StoreError> {
+    Ok(store.setting(meta::RETENTION)?.and_then(|text| serde_json::from_str(&text).ok()))
+}
+
+/// Stores a relay's policy, unless it is stored already.
+pub fn save_policy(store: &dyn StoredState, policy: RetentionPolicy) -> Result<(), StoreError> {
+    if load_policy(store)? == Some(policy) {
+        return Ok(());
+    }
+
+    let tx = store.begin_write("storing the retention")?;
+    store.save_setting(meta::RETENTION, &serde_json::json!(policy).to_string())?;
+    tx.commit()
+}
 
 /// Updates the records of when events were settled, and returns the last position that `retain_ms` lets pruning reach.
 /// `None` ignores retention for one run, and leaves recording on for the relay.

@@ -1,12 +1,13 @@
 //! `litepost forget`: takes a destination out of the outbox file that nobody delivers to any more.
 //!
-//! Invariant: a destination of the configuration is forgotten in a file that it takes only if a flag selects the file, and with a warning.
+//! Invariant: a destination of the configuration is forgotten in a file that it takes only if a flag selects the file, and with `--reapply`.
 
 use clap::Args;
 
 use litepost_core::Seq;
 use litepost_relay::config::{Config, OutboxFile};
 use litepost_relay::rename::{former_taker, last_applied};
+use litepost_relay::stores::OutboxLocation;
 use litepost_store::health::HealthFinding;
 use litepost_store::lanes::DestinationFilter;
 use litepost_store::operations::{ForgetReport, Operation, OperationOutcome};
@@ -30,11 +31,11 @@ and count toward max_pending. Afterwards they are never delivered to it. If you 
 a new destination and receives every event still in the log, unless `start` is set.
 
 With db_dir, a destination that is still configured is forgotten only in the files of tables that
-have moved to another destination. With --database FILE, it is reset in that file, and receives the
-events in the log again. Forgetting a replica also removes its triggers.
+have moved to another destination. With --database FILE --reapply, it is reset in that file, and
+receives the events in the log again. Forgetting a replica also removes its triggers.
 
 The command is refused while another destination on the same database needs this one's state to skip
-statements that are already applied.";
+statements that are already applied, or if that cannot be checked without the configuration.";
 
 /// Forget a destination that was taken out of the configuration.
 #[derive(Debug, Args)]
@@ -48,7 +49,7 @@ pub(crate) struct ForgetCommand {
     taking: HandoverArgs,
     #[command(flatten)]
     hands: AuditArgs,
-    /// Forget it even if another destination would then apply its statements again
+    /// Forget it even if it or another destination would then get its events again
     #[arg(long)]
     reapply: bool,
     /// Print JSON
@@ -60,10 +61,9 @@ pub(crate) struct ForgetCommand {
 pub(crate) fn run(command: &ForgetCommand) -> Result<(), CommandError> {
     let name = &command.destination;
     let selection = command.place.load_with_settings(DopplerWait::Full)?;
-    let outboxes = files_to_forget(&selection, name)?;
+    let outboxes = files_to_forget(&selection, name, command.reapply)?;
     if !command.reapply {
-        selection
-            .warn_of_missing_settings("it is not checked whether another destination would apply statements again");
+        selection.warn_of_missing_settings("it is not checked whether the destination is still in use");
     }
 
     // The tables of a `db_dir` depend on each other, so none is changed if one is refused.
@@ -97,7 +97,11 @@ pub(crate) fn run(command: &ForgetCommand) -> Result<(), CommandError> {
 }
 
 /// The files that the destination no longer takes. If it takes all that a flag selects, it is reset in those.
-fn files_to_forget<'a>(selection: &'a OutboxSelection, name: &str) -> Result<Vec<&'a SelectedOutbox>, CommandError> {
+fn files_to_forget<'a>(
+    selection: &'a OutboxSelection,
+    name: &str,
+    may_reset: bool,
+) -> Result<Vec<&'a SelectedOutbox>, CommandError> {
     let (taken, others): (Vec<_>, Vec<_>) =
         selection.of_destination(name)?.into_iter().partition(|outbox| outbox.route(name).is_some());
     let Some(first_taken) = taken.first() else { return Ok(others) };
@@ -109,13 +113,11 @@ fn files_to_forget<'a>(selection: &'a OutboxSelection, name: &str) -> Result<Vec
             Err(CommandError::user(still_configured, hint).about(&first_taken.location))
         }
         (Some(_), false) => Ok(others),
-        (None, true) => {
-            report::say(&format!(
-                "warning: {still_configured}, so this resets it: a relay registers it as a new destination, and sends \
-                 it every event in the log again, unless `start` is set"
-            ));
-            Ok(taken)
-        }
+        (None, true) if may_reset => Ok(taken),
+        (None, true) => Err(CommandError::user(
+            format!("{still_configured}, so a relay would send it every event in the log again"),
+            "to reset it in that way, add --reapply; otherwise remove it from the configuration first",
+        )),
         (None, false) => {
             let kept = output::count(taken.len(), "file");
             report::say(&format!("note: {still_configured}, and keeps its state in the {kept} that it takes"));
@@ -139,7 +141,7 @@ fn forget(
     })?;
 
     let Some(path) = location.file() else { return Ok(()) };
-    let is_replica = litepost_relay::replica::progress(path)?.iter().any(|found| found.destination == *name);
+    let is_replica = is_replica(location, name)?;
     if is_replica && litepost_replicate::is_fenced(path, name)? {
         crate::replicas::warn_of_lifted_fence(name);
     }
@@ -159,28 +161,40 @@ fn describe(command: &ForgetCommand, gone: &ForgetReport) -> String {
     )
 }
 
-/// Fails if another destination of the configuration needs this one's state, unless `--reapply` is given. A reset only
-/// warns, because scripts rely on it.
+/// Fails if another destination of the configuration may need this one's state, unless `--reapply` is given.
 fn check_guards(
     command: &ForgetCommand,
     selection: &OutboxSelection,
     outbox: &SelectedOutbox,
 ) -> Result<(), CommandError> {
-    let (Some(config), Some(file), false) = (selection.settings(), &outbox.configured, command.reapply) else {
+    if command.reapply {
         return Ok(());
-    };
-    let result = check_moved_table(&command.destination, config, file).and_then(|()| {
-        check_successors(command, file, |successor| ledger_position(command, selection, outbox, successor))
-    });
-
-    let is_reset = outbox.route(&command.destination).is_some();
-    match result {
-        Err(refusal) if is_reset => {
-            report::say(&format!("warning: {}: {}", outbox.location, refusal.message()));
-            Ok(())
-        }
-        result => result,
     }
+    let (Some(config), Some(file)) = (selection.settings(), &outbox.configured) else {
+        return refuse_unchecked_ledger(&outbox.location, &command.destination);
+    };
+
+    check_moved_table(&command.destination, config, file)?;
+    check_successors(command, file, |successor| ledger_position(command, selection, outbox, successor))
+}
+
+/// Without the configuration, it is unknown whether another destination relies on this one's ledger. None relies on a replica's.
+fn refuse_unchecked_ledger(location: &OutboxLocation, name: &str) -> Result<(), CommandError> {
+    if !super::lost::has_ledger(location, name)? || is_replica(location, name)? {
+        return Ok(());
+    }
+    Err(CommandError::user(
+        format!(
+            "without the configuration, it is not known whether the events of {} would be applied again",
+            harmless(name)
+        ),
+        "run this in the configuration's directory, or add --reapply to forget it all the same",
+    ))
+}
+
+fn is_replica(location: &OutboxLocation, name: &str) -> Result<bool, CommandError> {
+    let Some(path) = location.file() else { return Ok(false) };
+    Ok(litepost_relay::replica::progress(path)?.iter().any(|found| found.destination == name))
 }
 
 /// Fails if the table has moved between a `writer_class` and a built-in type, where no ledger prevents repeats.

@@ -9,13 +9,13 @@ use litepost_core::Millis;
 use litepost_relay::config::App;
 use litepost_relay::stores::OutboxLocation;
 use litepost_store::lanes::RetentionPolicy;
-use litepost_store::{LaneWrite, StoreError};
+use litepost_store::{LaneWrite, StoreError, retention};
 use serde::Serialize;
 
 use crate::args::OutboxArgs;
 use crate::failure::CommandError;
 use crate::output::{self, ProgressLines};
-use crate::places::DopplerWait;
+use crate::places::{DopplerWait, SelectedOutbox};
 use crate::{clock, file_loop, store};
 
 const EXAMPLES: &str = "\
@@ -69,7 +69,7 @@ struct PruneOutput {
 pub(crate) fn run(command: &PruneCommand) -> Result<(), CommandError> {
     let selection = command.place.load_with_settings(DopplerWait::Full)?;
     if !command.now {
-        selection.warn_of_missing_settings("`retain` and `retain_rows` do not apply");
+        selection.warn_of_missing_settings("the retention that the relay has stored applies");
     }
     let mut outboxes = selection.distinct();
     outboxes.retain(|outbox| {
@@ -79,12 +79,8 @@ pub(crate) fn run(command: &PruneCommand) -> Result<(), CommandError> {
     let mut all = Vec::new();
     let mut lines = ProgressLines::default();
     let results = file_loop::run(&selection, &outboxes, |outbox| {
-        let keep = match outbox.configured.as_ref().map(|file| file.policy.retention()) {
-            Some(keep) if command.now => RetentionPolicy { retain_ms: None, retain_rows: None, ..keep },
-            Some(keep) => keep,
-            None => RetentionPolicy { retain_receipts_ms: Some(RECEIPTS_MS), ..RetentionPolicy::default() },
-        };
         let location = &outbox.location;
+        let keep = retention_of(command, outbox).map_err(|failure| failure.about(location))?;
         crate::copies::warn_if_copy(location);
         let done =
             one(location, keep, selection.app_of(outbox), command.vacuum).map_err(|failure| failure.about(location))?;
@@ -102,6 +98,26 @@ pub(crate) fn run(command: &PruneCommand) -> Result<(), CommandError> {
             lines.finish()
         }
     })
+}
+
+/// The configured retention, or else the one that the outbox's relay has stored.
+fn retention_of(command: &PruneCommand, outbox: &SelectedOutbox) -> Result<RetentionPolicy, CommandError> {
+    let policy = match &outbox.configured {
+        Some(file) => Some(file.policy.retention()),
+        None => store::read(&outbox.location, |snapshot| retention::load_policy(snapshot.stored()))?,
+    };
+
+    match policy {
+        Some(policy) if command.now => Ok(RetentionPolicy { retain_ms: None, retain_rows: None, ..policy }),
+        Some(policy) => Ok(policy),
+        None if command.now => {
+            Ok(RetentionPolicy { retain_receipts_ms: Some(RECEIPTS_MS), ..RetentionPolicy::default() })
+        }
+        None => Err(CommandError::user(
+            "it is not known which delivered events to keep, because no relay has stored its retention",
+            "run this in the configuration's directory, or start the relay once; to delete all settled events, add --now",
+        )),
+    }
 }
 
 fn describe(done: &PruneOutput) -> String {

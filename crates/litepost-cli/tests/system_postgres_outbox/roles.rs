@@ -34,9 +34,12 @@ fn prune_applies_the_configuration_to_the_same_outbox_only() {
 
     let warning = project.bad(0, &["prune", "--database", &url_of(&server, "blog")]);
     assert!(
-        warning.contains("the settings of litepost.toml do not apply") && warning.contains("`retain`"),
+        warning.contains("the settings of litepost.toml do not apply") && warning.contains("has stored"),
         "{warning}"
     );
+    assert_eq!([stored("public"), stored("blog")], ["5", "5"]);
+
+    project.good(&["prune", "--now", "--database", &url_of(&server, "blog")]);
     assert_eq!([stored("public"), stored("blog")], ["5", "1"]);
 }
 

@@ -42,13 +42,30 @@ fn prune_keeps_what_a_pattern_retains() {
 }
 
 #[test]
+fn prune_without_a_configuration_needs_the_stored_retention_or_now() {
+    let project = retained_events();
+    std::fs::remove_file(project.path("litepost.toml")).unwrap();
+    project.good(&words("prune --database shop.db"));
+    assert_eq!(count(&project, "shop.db", "litepost_outbox"), 5);
+
+    project.execute("shop.db", "DELETE FROM litepost_meta WHERE name = 'retention'");
+    assert!(project.bad(1, &words("prune --database shop.db")).contains("add --now"));
+    assert_eq!(count(&project, "shop.db", "litepost_outbox"), 5);
+    project.good(&words("prune --database shop.db --now"));
+    assert_eq!(count(&project, "shop.db", "litepost_outbox"), 1);
+}
+
+#[test]
 fn a_broken_configuration_does_not_block_the_flags() {
     let project = retained_events();
     project.configure("[app.shop");
 
     let answer = project.litepost(&["prune", "--database", "shop.db"]);
-    assert!(answer.code == 0 && answer.stderr.contains("litepost.toml cannot be loaded, so `retain`"), "{answer:#?}");
-    assert_eq!(count(&project, "shop.db", "litepost_outbox"), 1);
+    assert!(
+        answer.code == 0 && answer.stderr.contains("litepost.toml cannot be loaded, so the retention"),
+        "{answer:#?}"
+    );
+    assert_eq!(count(&project, "shop.db", "litepost_outbox"), 5);
     assert_eq!(project.litepost(&["pause", "shop.audit", "--database", "shop.db"]).stderr, "");
     assert!(project.bad(0, &["forget", "shop.audit", "--database", "shop.db"]).contains("cannot be loaded"));
 }
@@ -91,17 +108,21 @@ fn forget_is_refused_while_another_destination_would_repeat_its_statements() {
     project.configure(&config("new"));
 
     assert!(project.bad(1, &["forget", "shop.old", "--database", "./shop.db"]).contains("would reapply"));
+    std::fs::remove_file(project.path("litepost.toml")).unwrap();
+    assert!(project.bad(1, &words("forget shop.old --database shop.db")).contains("without the configuration"));
+
+    project.configure(&config("new"));
     project.litepost(&["run", "--until-idle"]);
     assert_eq!(count(&project, "remote.sqlite", "orders"), 1);
 }
 
 #[test]
-fn forget_resets_a_configured_destination_with_a_warning() {
+fn forget_resets_a_configured_destination_only_with_reapply() {
     let project = retained_events();
     assert!(project.bad(1, &["forget", "shop.audit"]).contains("still in the configuration"));
 
-    let warning = project.bad(0, &["forget", "shop.audit", "--database", "shop.db"]);
-    assert!(warning.starts_with("warning: shop.audit is still in the configuration, so this resets it"), "{warning}");
+    assert!(project.bad(1, &words("forget shop.audit --database shop.db")).contains("add --reapply"));
+    project.good(&words("forget shop.audit --database shop.db --reapply"));
     std::fs::remove_file(project.path("events.jsonl")).unwrap();
     project.good(&["run", "--until-idle"]);
     assert_eq!(project.json_lines("events.jsonl").len(), 5);
