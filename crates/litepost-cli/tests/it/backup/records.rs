@@ -178,7 +178,7 @@ mod system {
     #[test]
     fn all_events_in_doubt_become_dead_letters_and_hold_their_keys_until_they_are_resolved() {
         let discard: &[&str] = &["dead", "discard", "--destination", "shop.copy", "--key", "a"];
-        let replay: &[&str] = &["dead", "replay", "--error-code", "may_be_applied", "--key", "a"];
+        let replay: &[&str] = &["dead", "replay", "--destination", "shop.copy", "--key", "a"];
         for (command, expected) in [(discard, "1 2 3 4 5 6 9 7"), (replay, "1 2 3 4 5 6 9 2 4 7")] {
             let project = ahead_of_the_backup(NO_RECORDS);
             restore(&project);

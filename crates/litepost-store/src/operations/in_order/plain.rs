@@ -109,7 +109,7 @@ impl Operator {
 
     /// The dead letters in doubt that `filter` takes without naming them.
     fn refuse_unchecked_letters(&self, filter: &DeadFilter) -> Result<Vec<RefusedReplay>, StoreError> {
-        if !filter.ids.is_empty() || filter.error_code.is_some() {
+        if !filter.ids.is_empty() || filter.key.is_some() || filter.error_code.is_some() {
             return Ok(Vec::new());
         }
 

@@ -47,7 +47,7 @@ pub enum ReplayRefusal {
     /// They would all have to be appended again in one transaction.
     #[error("too many later events are pending to put it ahead of them")]
     TooManyPending,
-    /// Only its id or its error code shows that the operator has checked.
+    /// Only its id, its key or its error code shows that the operator has checked.
     #[error("the destination may have applied it, and it was not selected by its ID")]
     MayBeApplied,
     /// It would wait behind that hold.
