@@ -43,7 +43,7 @@ SEQUENCES = [
     },
     {
         "dead discard --all --json": f"{DEAD} WHERE discarded_at IS NOT NULL",
-        "forget shop.audit": "SELECT :size - count(*) FROM litepost_cursor",
+        "forget shop.audit --reapply": "SELECT :size - count(*) FROM litepost_cursor",
     },
     {
         "rewind shop.audit --to 1": "SELECT :size - acked FROM litepost_cursor",

@@ -143,12 +143,18 @@ impl Layout {
             let mut topics: Vec<String> = destination.topics.iter().map(|topic| TOPICS[*topic].into()).collect();
             topics.push(format!("unused{slot}"));
             let (section, kind, list) =
-                if is_sql(slot) { ("db", "sqlite", "tables") } else { ("sink", "file", "topics") };
+                if is_sql(slot) { ("db", "sqlite", "tables") } else { ("sink", "webhook", "topics") };
             let (start, address) = if plan.continues { ("continue", slot) } else { ("earliest", place(slot)) };
+            // Sinks may share a receiver, which files cannot. The model replaces the connection.
+            let receiver = if is_sql(slot) {
+                format!("path = 'place{address}.db'")
+            } else {
+                format!("url = 'https://place{address}.invalid'")
+            };
             let start = if destination.starts_now { "now" } else { start };
             writeln!(
                 text,
-                "[app.shop.{section}.{}]\ntype = '{kind}'\n{list} = {topics:?}\nconnection.path = 'place{address}.db'\n\
+                "[app.shop.{section}.{}]\ntype = '{kind}'\n{list} = {topics:?}\nconnection.{receiver}\n\
                  start = '{start}'\nlanes = {}\nordering = '{}'\n{}",
                 &self.name(slot)["shop.".len()..],
                 1 + destination.extra_lanes,

@@ -56,7 +56,7 @@ pub(super) fn check_history(warehouse: &impl Warehouse) {
         }
         deliver(&project);
         assert_eq!(warehouse.rows(&project), "bolt1 bolt2 bolt3 late1");
-        project.good(&["dead", "replay", "--all"]);
+        project.good(&["dead", "replay", "--key", "blocked"]);
         project.good(&["run", "--until-idle"]);
         assert_eq!(warehouse.rows(&project), "blocked1 blocked2 bolt1 bolt2 bolt3 late1");
     }

@@ -52,7 +52,7 @@ fn a_dry_run_takes_no_write_lock_and_predicts_the_result() {
         "dead purge --older-than 0s --key k4",
         "adopt --in-place",
         "fast-forward --in-place",
-        "forget shop.audit",
+        "forget shop.audit --reapply",
     ] {
         producer.execute_batch("BEGIN IMMEDIATE").unwrap();
         let mut predicted = json(&project, &format!("{command} --dry-run"));
@@ -135,7 +135,12 @@ mod interrupted {
             "UPDATE ON litepost_dead",
             "count(discarded_at) FROM litepost_dead",
         );
-        kill_and_finish(&project, "forget shop.audit", "DELETE ON litepost_dead", "1000 - count(*) FROM litepost_dead");
+        kill_and_finish(
+            &project,
+            "forget shop.audit --reapply",
+            "DELETE ON litepost_dead",
+            "1000 - count(*) FROM litepost_dead",
+        );
         assert_eq!(number(&project, "count(*) FROM litepost_cursor"), 0);
     }
 
