@@ -148,6 +148,10 @@ families! {
         "The number of times that the destination's position was reset";
     fn registered_at(state_name: &str) = "registered_at:{state_name}", Destination, Moves,
         "When the destination was registered, in milliseconds";
+    fn future_start(state_name: &str) = "future_start:{state_name}", Destination, Moves,
+        "The destination's `start` in milliseconds, if that was in the future at its registration";
+    fn shared_pauses(state_name: &str) = "shared_pauses:{state_name}", Destination, Stays,
+        "JSON: the `kind`, `name` and `paused_at` of the pauses that were set for all of the destination's files";
     fn former_names(state_name: &str) = "former_names:{state_name}", Destination, Moves, "JSON: the destination's earlier names";
     fn name_takeover(state_name: &str) = "name_takeover:{state_name}", Destination, Moves,
         "JSON: the destination's rename to a name that was in use before";
@@ -189,6 +193,8 @@ families! {
         "JSON: the file's name among the sources of shared tables";
     fn routes(destination: &str, lane: u32) = "routes:{destination}:{lane}", Lane, Moves,
         "JSON: the lane's filters, each with the positions that were settled under it";
+    fn loss_check(destination: &str, lane: u32) = "loss_check:{destination}:{lane}", Lane, Stays,
+        "The id of a command that waits for a relay to compare the lane with the destination's ledger";
     fn ledger_horizon(state_name: &str, lane: u32) = "ledger_horizon:{state_name}:{lane}", Lane, Moves,
         "JSON: how far the lane's records in the ledger may have been deleted";
 }

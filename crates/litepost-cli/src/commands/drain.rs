@@ -1,7 +1,8 @@
 //! `litepost drain`: waits until what is there now has been delivered.
 //!
-//! Invariant: delivers nothing itself and changes nothing, unless asked to pause the destination afterwards.
+//! Invariant: delivers nothing itself, and exits with status 0 only if a destination with a ledger was checked for a loss.
 
+mod loss;
 mod unopened;
 
 use std::path::Path;
@@ -17,13 +18,12 @@ use litepost_store::operations::{self, DeliveryProgress, DestinationBacklog, Ope
 use litepost_store::status::DestinationCondition;
 use litepost_store::{Snapshot, StoreError};
 
-use super::lost::{self, LossCheckOutcome};
 use super::pause::pause_everywhere;
 use crate::args::OutboxArgs;
 use crate::failure::CommandError;
 use crate::operation_args::{AuditArgs, HandoverArgs};
 use crate::output::{self, BufferedStdout, harmless};
-use crate::places::{DopplerWait, OutboxSelection, SelectedOutbox};
+use crate::places::{self, DopplerWait, OutboxSelection, SelectedOutbox};
 use crate::status_rows::findings::common_pauses;
 use crate::status_rows::shows_relay;
 use crate::{clock, hints, replicas, report, store};
@@ -37,7 +37,10 @@ Examples:
 A relay must be running. Exits with status 1 on timeout, if the destination is stopped, if a file
 cannot be read, or if events remain that are paused or held. Events that are scheduled for later do not count. If the destination
 gains topics or tables, the command also waits until the relay has applied that change. It waits
-for a new file of a pattern or a db_dir if that has a due event for the destination.";
+for a new file of a pattern or a db_dir if that has a due event for the destination.
+
+A destination with a ledger is then checked for lost events. If the command cannot connect to it,
+the running relay makes that check. If neither can, the command exits with status 1.";
 
 /// Time between two looks.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
@@ -57,6 +60,9 @@ pub(crate) struct DrainCommand {
     /// Pause the destination once it is drained
     #[arg(long)]
     then_pause: bool,
+    /// Do not check whether the destination has lost events that it had confirmed
+    #[arg(long)]
+    no_loss_check: bool,
     #[command(flatten)]
     place: OutboxArgs,
     #[command(flatten)]
@@ -74,22 +80,22 @@ pub(crate) fn run(command: &DrainCommand) -> Result<(), CommandError> {
     let due_by = Millis(clock::wall_ms());
     let selection =
         command.place.load_with_settings(DopplerWait::Within { began_at: began, timeout: command.timeout })?;
-    selection.warn_of_missing_settings("neither new topics nor lost events of the destination are noticed");
+    selection.warn_of_missing_settings("new topics of the destination are not noticed");
     let is_late = || began.elapsed() >= command.timeout;
     let (outboxes, unopened) = wait_for_opening(command, &selection, due_by, is_late)?;
     let files = wait(command, &outboxes, due_by, is_late)?;
 
     // The cursor of a stopped destination does not show what it has.
-    let stop = problem_of(&files, &command.destination, DestinationCondition::Stopped)?;
+    let locations = places::locations(&outboxes);
+    let stop = problem_of(&locations, &command.destination, DestinationCondition::Stopped)?;
     let unreadable: Vec<String> =
         selection.unreadable_beside(&outboxes).iter().map(|file| file.path.display().to_string()).collect();
     let done = stop.is_none()
         && unreadable.is_empty()
         && unopened.is_empty()
         && files.iter().all(|(_, backlog)| backlog.is_done());
-    if done {
-        outboxes.iter().try_for_each(|outbox| require_no_loss(command, &selection, outbox))?;
-        selection.warn_of_missing_connections("lost events of the destination are not noticed");
+    if done && !command.no_loss_check {
+        loss::require_none(command, &selection, &outboxes, || command.timeout.saturating_sub(began.elapsed()))?;
     }
 
     let print = |paused| print_backlogs(command, &files, &unreadable, &unopened, done, paused);
@@ -107,7 +113,7 @@ pub(crate) fn run(command: &DrainCommand) -> Result<(), CommandError> {
             harmless(&stop.next_step),
         ));
     }
-    if !done && let Some(outage) = problem_of(&files, &command.destination, DestinationCondition::Unavailable)? {
+    if !done && let Some(outage) = problem_of(&locations, &command.destination, DestinationCondition::Unavailable)? {
         report::say(&harmless(&format!("{}: {}", command.destination, outage.statement())));
     }
     if !unreadable.is_empty() {
@@ -231,46 +237,25 @@ fn wait_for_capture(path: &Path, is_late: impl Fn() -> bool) -> Result<(), Comma
 
 /// Why the destination is in this condition, if it is.
 fn problem_of(
-    files: &[(OutboxLocation, DestinationBacklog)],
+    files: &[OutboxLocation],
     destination: &str,
     condition: DestinationCondition,
 ) -> Result<Option<HealthFinding>, CommandError> {
-    for (location, _) in files {
+    for location in files {
         let found = store::status(location)?.destinations.into_iter().filter(|found| found.destination == destination);
         let mut problems = found.flat_map(|found| found.assess(i64::MAX));
         if let Some(problem) = problems.find(|problem| problem.condition() == condition) {
             let database = location.to_string();
             let mut finding = HealthFinding::of(&problem, destination);
-            finding.summary.insert_str(0, &output::outbox_prefix(location, files.len() > 1));
+            finding
+                .summary
+                .insert_str(0, &output::outbox_prefix(location, files.len() > 1 || hints::has_several_outboxes()));
             finding.cause = finding.cause.map(|cause| hints::complete(&hints::for_outbox(&cause, &database)));
             finding.next_step = hints::for_outbox(&finding.next_step, &database);
             return Ok(Some(finding));
         }
     }
     Ok(None)
-}
-
-/// Fails if the destination lacks what it has confirmed, and warns if that was accepted. One that cannot be asked from here is left
-/// to the relay.
-fn require_no_loss(
-    command: &DrainCommand,
-    selection: &OutboxSelection,
-    outbox: &SelectedOutbox,
-) -> Result<(), CommandError> {
-    let location = &outbox.location;
-    let is_file = outbox.route(&command.destination).is_some_and(|route| route.kind.name == "file");
-    if is_file || lost::has_ledger(location, &command.destination)? {
-        match lost::check_for_loss(selection, outbox, &command.destination)? {
-            LossCheckOutcome::Lost(failure) if hints::has_several_outboxes() => return Err(failure.about(location)),
-            LossCheckOutcome::Lost(failure) => return Err(failure),
-            LossCheckOutcome::Accepted(loss) => {
-                let prefix = output::outbox_prefix(location, hints::has_several_outboxes());
-                report::say(&format!("warning: {prefix}{}", hints::for_outbox(&loss, &location.to_string())));
-            }
-            LossCheckOutcome::Intact | LossCheckOutcome::Unknown => {}
-        }
-    }
-    lost::warn_of_earlier_loss(location, &command.destination)
 }
 
 /// Why it may take for ever.

@@ -16,6 +16,7 @@ mod daemon;
 mod decrypt;
 mod deployment;
 mod doctor;
+mod drain_loss;
 mod edits;
 mod enqueue;
 mod events_table;

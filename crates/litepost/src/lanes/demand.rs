@@ -7,6 +7,7 @@ use std::sync::Arc;
 use litepost_core::{LaneAssignment, Millis, Seq};
 use litepost_store::lanes::{DestinationFilter, LaneDemand};
 use litepost_store::meta;
+use litepost_store::operations::loss_check;
 use litepost_store::routing::{self, LanePosition};
 use rusqlite::params;
 
@@ -71,8 +72,8 @@ impl LaneStore {
 
     /// Whether the destinations have work for the relay `owner`: `ready` on a usable lane, `obstructed` on another.
     /// Adds to [`LaneStore::demand`] the work that no pending event shows: giving the destinations these filters and
-    /// lane assignments, settling a skipped event, and finding out whether a stopped lane can continue. The
-    /// `lanes_in_outage` have no work while their outage lasts.
+    /// lane assignments, settling a skipped event, checking a ledger on request, and finding out whether a stopped lane
+    /// can continue. The `lanes_in_outage` have no work while their outage lasts.
     #[doc(hidden)]
     pub fn demand_of(
         &self,
@@ -100,6 +101,7 @@ impl LaneStore {
                     lanes_to_change.iter().find(|position| position.destination == *name && position.lane == lane);
                 // A change of lanes pauses the destination itself.
                 let is_paused = is_paused && !change.is_some_and(LanePosition::is_changing_lanes);
+                let has_work = has_work || loss_check::open_request(&self.connection, name, lane)?.is_some();
                 let has_work = has_work && (is_usable || !contains_lane(lanes_in_outage, name, lane));
 
                 if !is_paused && (has_work || change.is_some()) {

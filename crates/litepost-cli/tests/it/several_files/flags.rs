@@ -71,17 +71,6 @@ fn a_broken_configuration_does_not_block_the_flags() {
 }
 
 #[test]
-fn drain_warns_if_it_cannot_load_the_connection_to_look_for_lost_events() {
-    let project = retained_events();
-    let drain = words("drain shop.audit --database shop.db");
-    assert_eq!(project.bad(0, &drain), "");
-
-    project.configure(&project.read("litepost.toml").replace("events.jsonl", "${EVENTS_PATH}"));
-    let warning = project.bad(0, &drain);
-    assert!(warning.contains("lost events of the destination are not noticed"), "{warning}");
-}
-
-#[test]
 fn pause_and_resume_warn_if_they_cannot_load_the_order_of_the_tables() {
     let project = tables("");
     project.configure("[app.shop");
