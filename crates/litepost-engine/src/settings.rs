@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use litepost_core::Millis;
 use litepost_core::pipeline::NamedTables;
 
 use crate::table_gate::TableOrder;
@@ -33,6 +34,8 @@ pub struct DestinationSettings {
     pub receiver: Option<String>,
     /// Whether that sink has `start = "continue"`, the default.
     pub continues: bool,
+    /// The time that `start` names, if it names one.
+    pub start_time: Option<Millis>,
     /// A sink's `where` and `body`.
     pub transform: Option<Arc<dyn EventTransform>>,
     /// Set if the tables of a `db_dir` wait for each other.

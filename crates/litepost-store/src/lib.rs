@@ -17,6 +17,7 @@ pub mod earlier;
 mod error;
 #[doc(hidden)]
 pub mod failpoint;
+pub mod future_start;
 pub mod health;
 #[doc(hidden)]
 pub mod hints;

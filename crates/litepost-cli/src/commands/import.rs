@@ -236,6 +236,11 @@ fn register(path: &Path, outboxes: &[OutboxFile]) -> Result<(), litepost::StoreE
             config::StartSetting::Now => StartPosition::Now,
             config::StartSetting::At(ms) => StartPosition::At(litepost_core::Millis(ms)),
         };
+        if let StartPosition::At(time) = start {
+            let state = litepost_store::LaneWrite::stored(&store);
+            let is_new = state.lane_positions()?.iter().all(|lane| *lane.destination != *destination.name);
+            litepost_store::future_start::record(state, &destination.name, time, is_new)?;
+        }
         store.register(&destination.name, policy.split(), start)?;
     }
     Ok(())

@@ -76,7 +76,6 @@ fn check_warns_of_keys_that_no_destination_uses() {
         [DATABASE, "", WEBHOOK, "batch_size = 100", "sink.s.batch_size forms no batches"],
         [DATABASE, "", HANDLER, "max_batch_bytes = '1KiB'", "sink.s.max_batch_bytes forms no batches"],
         [DATABASE, "", REPLICA, "time_zone = 'UTC'", "replica.r.time_zone has no effect"],
-        [DATABASE, "", FILE, "start = 2999-01-01T00:00:00Z", "sink.s.start is in the future"],
     ]);
 }
 

@@ -23,6 +23,7 @@ mod events_table;
 mod exec;
 mod expressions;
 mod folder;
+mod future_start;
 mod handler_command;
 mod health;
 mod heartbeat;

@@ -40,7 +40,9 @@ impl Pipeline {
                 return;
             }
             self.scanned = event.seq;
-            self.admit(chunk, index, event, now);
+            if !self.passes_before_start(event, now) {
+                self.admit(chunk, index, event, now);
+            }
         }
     }
 

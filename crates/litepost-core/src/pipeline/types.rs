@@ -300,6 +300,8 @@ pub struct Settlement {
     pub acked_above: SeqRanges,
     /// What is added to the lane's counters.
     pub added: DeliveryCounters,
+    /// How far the lane's start position moves. See [`super::Pipeline::start_at`].
+    pub before_start: i64,
     /// The number of delivered events by topic; each topic appears once.
     pub delivered: Vec<(Arc<str>, i64)>,
     /// Blocked ordering groups to write.

@@ -12,6 +12,7 @@ use crate::{Millis, OrderingGroup};
 #[derive(Debug, Default)]
 pub(super) struct UnsavedProgress {
     added: DeliveryCounters,
+    before_start: i64,
     delivered: HashMap<Arc<str>, i64>,
     /// The topic of the last event, not in `delivered` yet: batches repeat topics.
     last: Option<(Arc<str>, i64)>,
@@ -47,6 +48,13 @@ impl UnsavedProgress {
         let before = self.added.total();
         add(&mut self.added);
         self.events += self.added.total() - before;
+        self.touch(now);
+    }
+
+    /// Adds an event that was passed over because it is before the destination's start.
+    pub(super) fn count_before_start(&mut self, now: Millis) {
+        self.before_start += 1;
+        self.events += 1;
         self.touch(now);
     }
 
@@ -113,6 +121,7 @@ impl UnsavedProgress {
         }
         let mut settlement = Settlement {
             added: taken.added,
+            before_start: taken.before_start,
             delivered: taken.delivered.into_iter().collect(),
             dead: taken.dead,
             durable: taken.durable,

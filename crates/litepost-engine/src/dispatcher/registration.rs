@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use litepost_store::routing::ConfiguredDestination;
-use litepost_store::{LaneWrite, StoreError};
+use litepost_store::{LaneWrite, StoreError, future_start};
 
 use crate::assignment::{AssignmentStep, AssignmentTracker, is_served_with_other_filter};
 use crate::destination::DestinationConfig;
@@ -31,7 +31,7 @@ impl RegistrationRequest {
     /// Registers the destination if this relay can deliver under the stored lane assignment. Otherwise returns the step
     /// that must come first, or why it cannot be registered. Blocks.
     pub(super) fn try_register(&mut self, store: &mut dyn LaneWrite) -> Result<RegistrationOutcome, StoreError> {
-        let DestinationConfig { name, factory, start, .. } = &self.destination;
+        let DestinationConfig { name, factory, start, settings, .. } = &self.destination;
         let mut lanes = store.lane_positions()?;
         lanes.retain(|lane| *lane.destination == **name);
 
@@ -49,6 +49,11 @@ impl RegistrationRequest {
         let step = self.tracker.next_step(may_request_handover);
 
         if step == AssignmentStep::Join {
+            // This precedes the registration, because any relay may deliver as soon as the lanes exist.
+            if let Some(time) = settings.start_time {
+                future_start::record(store.stored(), name, time, !is_registered)?;
+            }
+
             // While blocked events postpone the configured assignment, the stored one applies in the interim.
             let configured_assignment = &self.tracker.configured_assignment;
             let assignment = self.tracker.interim_assignment.as_ref().unwrap_or(configured_assignment);

@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use litepost_core::pipeline::{LaneState, StoredDeadKeys};
 use litepost_core::{Millis, Ordering, Pipeline, Seq, StopReason, Unavailable};
-use litepost_store::LoadedLane;
 use litepost_store::breaker::BreakerState;
 use litepost_store::lanes::{FormerAssignment, Lease};
 use litepost_store::lineage::OutboxLineage;
+use litepost_store::{LoadedLane, future_start};
 
 use super::{LaneTask, RESTORED_REMEDY};
 use crate::out_of_order::UnrecordedOutcomes;
@@ -43,6 +43,8 @@ pub(crate) struct InitialLaneState {
     pub(super) is_healthy: bool,
     /// See [`litepost_store::LaneWrite::last_operation`].
     pub(super) last_operation: Option<(i64, Millis)>,
+    /// See [`Pipeline::start_at`].
+    awaited_start: Option<Millis>,
 }
 
 impl InitialLaneState {
@@ -68,6 +70,9 @@ impl LaneTask {
         pipeline.leave_distant(initial_state.schedule_horizon, initial_state.has_unloaded_scheduled_events);
         pipeline.watch_dead_keys(std::mem::take(&mut initial_state.dead_keys), initial_state.head);
 
+        if let Some(start) = initial_state.awaited_start {
+            pipeline.start_at(start);
+        }
         if self.has_max_pending {
             pipeline.keep_backlogs_in_window();
         }
@@ -132,6 +137,10 @@ impl LaneTask {
             _ => self.writer.call(move |store| store.stored().dead_keys(&destination, settled)).await?,
         };
 
+        // A rewind asks for earlier events.
+        let is_at_start = pipeline_state.acked == cursor_row.start_after;
+        let awaited_start = if restarts == 0 { self.load_awaited_start(is_at_start).await? } else { None };
+
         let has_reported_health = cursor_row.state_since.is_some();
         let initial_state = InitialLaneState {
             settled,
@@ -151,7 +160,19 @@ impl LaneTask {
             dead_keys,
             is_healthy: BreakerState::of(&cursor_row.state) == BreakerState::Closed && has_reported_health,
             last_operation,
+            awaited_start,
         };
         Ok((pipeline_state, identity, initial_state))
+    }
+
+    /// The configured `start`, if it was in the future at the registration and the lane has not reached it.
+    async fn load_awaited_start(&self, is_at_start: bool) -> Result<Option<Millis>, String> {
+        let Some(start) = self.settings.start_time.filter(|start| is_at_start || *start > clock::wall()) else {
+            return Ok(None);
+        };
+
+        let destination = Arc::clone(&self.destination);
+        let stored_start = self.writer.call(move |store| future_start::read(store.stored(), &destination)).await?;
+        Ok(stored_start.filter(|stored_start| *stored_start == start))
     }
 }

@@ -23,7 +23,7 @@ const DOING: &str = "settling";
 
 /// The columns of an item besides those of its lease.
 const PROGRESS_COLUMNS: &str = "next_beat bigint, acked bigint, above text, delivered bigint, dead bigint, expired bigint, \
-    skipped bigint, unrouted bigint, reached bigint, witness_seq bigint, witness_id text, letters json";
+    skipped bigint, unrouted bigint, before_start bigint, reached bigint, witness_seq bigint, witness_id text, letters json";
 
 /// Finds the items whose leases and witnesses hold (`held`), and those to write (`accepted`).
 const CHECK_AND_MOVE_CURSORS: &str = "event AS MATERIALIZED (SELECT * FROM litepost_log WHERE seq = ANY($2) UNION ALL SELECT * FROM litepost_aside WHERE seq = ANY($2)), \
@@ -34,7 +34,8 @@ const CHECK_AND_MOVE_CURSORS: &str = "event AS MATERIALIZED (SELECT * FROM litep
     accepted AS (SELECT * FROM held WHERE NOT EXISTS (SELECT FROM held WHERE found > acked OR missing IS NOT NULL)), \
     moved AS (UPDATE litepost_cursor c SET acked = a.acked, acked_above = a.above, delivered = c.delivered + a.delivered, \
         dead = c.dead + a.dead, expired = c.expired + a.expired, skipped = c.skipped + a.skipped, \
-        unrouted = c.unrouted + a.unrouted, updated_at = $3, reached = greatest(c.reached, a.reached), beat = a.beat \
+        unrouted = c.unrouted + a.unrouted, updated_at = $3, reached = greatest(c.reached, a.reached), beat = a.beat, \
+        start_after = c.start_after + a.before_start \
       FROM accepted a WHERE (c.destination, c.lane) = (a.destination, a.lane))";
 
 const JOIN_ACCEPTED: &str = "JOIN accepted USING (destination, lane)";
@@ -105,6 +106,7 @@ impl SettlementRows {
             "above": settlement.acked_above.to_text(max_ranges), "delivered": added.delivered, "dead": added.dead,
             "expired": added.expired, "skipped": added.skipped, "unrouted": added.unrouted, "reached": settlement.reached.0,
             "witness_seq": witness_seq, "witness_id": witness_id.map(replace_nul), "letters": dead_seqs,
+            "before_start": settlement.before_start,
         });
         if let (Json::Object(item), Json::Object(progress)) = (&mut item, progress) {
             item.extend(progress);

@@ -381,7 +381,7 @@ keys! {
         #[scope = Delivery]
         max_dead: CountOrNever,
         /// Where a new destination starts in the log: at the oldest event (`earliest`), at the next event (`now`), or
-        /// at the first event written at or after a given time; a future time means `now`. `continue` is `earliest`, except that a sink
+        /// at the first event written at or after a given time, which may be in the future. `continue` is `earliest`, except that a sink
         /// [skips what another one has settled](../operate/changing-the-configuration.md#move-a-topic) of a topic that it takes over.
         #[default = "\"continue\""]
         #[scope = Delivery]

@@ -197,6 +197,7 @@ fn one(config: &Config, file: &OutboxFile, destination: &Destination, policy: &D
         settings: Arc::new(DestinationSettings {
             tenant: tenant(config, file),
             is_table: file.table.is_some(),
+            start_time: if let relay::StartPosition::At(time) = start { Some(time) } else { None },
             ..destination.settings.clone()
         }),
     };

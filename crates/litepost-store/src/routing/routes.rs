@@ -344,6 +344,23 @@ pub(super) fn save_route(store: &dyn StoredState, new_route: &LaneRoute) -> Resu
     })
 }
 
+/// Excludes the events that a lane has passed over while it waited for its `start`, which moved its start position.
+fn follow_future_start(
+    store: &dyn StoredState,
+    route: &mut LaneRoute,
+    lanes: &[LanePosition],
+) -> Result<(), StoreError> {
+    let own_lanes = lanes.iter().filter(|lane| lane.destination == route.destination());
+    let start_after = own_lanes.map(|lane| lane.start_after).max().unwrap_or_default();
+
+    if gapless_end(&route.settled_at_open) < start_after
+        && crate::future_start::read(store, route.destination())?.is_some()
+    {
+        route.settled_at_open.insert_range(Seq(1), start_after);
+    }
+    Ok(())
+}
+
 /// All lanes and their routes, including the routes of forgotten destinations.
 pub(super) struct RoutingHistory {
     pub(super) lanes: Vec<LanePosition>,
@@ -358,7 +375,11 @@ impl RoutingHistory {
         let mut recorded_routes = Vec::new();
         for (name_suffix, json) in store.settings_under(meta::ROUTES)? {
             let (destination, lane) = meta::lane_of_routes(&name_suffix).ok_or(BAD_SETTING)?;
-            recorded_routes.extend(parse_routes(destination, lane, &json)?);
+            let mut routes = parse_routes(destination, lane, &json)?;
+            if let Some(first_route) = routes.iter_mut().find(|route| !route.is_forgotten()) {
+                follow_future_start(store, first_route, &lanes)?;
+            }
+            recorded_routes.extend(routes);
         }
 
         // A lane that is gone takes nothing more, even if its route was not closed.

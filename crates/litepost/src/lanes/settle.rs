@@ -143,7 +143,7 @@ fn move_cursor(
     let sql = format!(
         "UPDATE main.litepost_cursor SET acked = ?5, acked_above = ?6, delivered = delivered + ?7, dead = dead + ?8, \
              expired = expired + ?9, skipped = skipped + ?10, unrouted = unrouted + ?11, updated_at = ?12, \
-             reached = max(reached, ?13), beat = beat + 1 \
+             reached = max(reached, ?13), beat = beat + 1, start_after = start_after + ?18 \
              WHERE destination = ?1 AND lane = ?2 AND token = ?3 AND owner = ?4 AND acked <= ?5 AND beat BETWEEN ?14 AND ?15 \
              AND (?16 IS NULL OR EXISTS (SELECT 1 FROM {ALL_EVENTS} WHERE seq = ?16 AND id = ?17))",
     );
@@ -165,6 +165,7 @@ fn move_cursor(
         to,
         seen_at,
         seen,
+        settlement.before_start,
     ];
     if tx.run(DOING, &sql, values)? > 0 {
         // Cheaper than RETURNING, for which SQLite builds a temporary table.

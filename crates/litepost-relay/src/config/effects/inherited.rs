@@ -4,13 +4,12 @@ use litepost_core::pipeline::OnDead;
 use litepost_core::{Ordering, TopicFilter};
 
 use super::{Finding, Route, WrittenKey};
-use crate::clock;
 use crate::config::keys::KeyScope;
 use crate::config::policy::{self, FilePolicy};
 use crate::config::replica;
 use crate::config::values::show_duration;
 use crate::config::webhook::is_webhook;
-use crate::config::words::{Dedupe, StartSetting};
+use crate::config::words::Dedupe;
 
 const REMOVE_HINT: &str = "remove it";
 /// The default of a SQL server's `connection.batch_timeout_ms`.
@@ -32,13 +31,9 @@ pub(super) fn why_unused(key: &WrittenKey<'_>, route: &Route<'_>) -> Option<Find
 
 /// How the effect of `key` on `route` differs from what it says.
 pub(super) fn surprising_effect(key: &WrittenKey<'_>, route: &Route<'_>) -> Option<Finding> {
-    match (key.name, route.policy.start) {
-        ("rate_limit", _) => rate_limit_per_file(route),
-        ("max_age", _) => attempts_end_first(route),
-        ("start", StartSetting::At(start_ms)) if start_ms > clock::wall().0 => Some(Finding::new(
-            "is in the future, so a new destination starts now, and also gets the events before that time",
-            "add the destination after that time, and set `retain` to keep its events until then",
-        )),
+    match key.name {
+        "rate_limit" => rate_limit_per_file(route),
+        "max_age" => attempts_end_first(route),
         _ => None,
     }
 }
