@@ -123,6 +123,24 @@ impl FileResults {
         Self { has_partial_work, ..self }
     }
 
+    /// Counts a file that cannot be read as a failure.
+    pub(crate) fn failing_unreadable(mut self) -> Self {
+        for file in self.files.iter_mut().filter(|file| file.state == FileState::Unreadable) {
+            file.state = FileState::Failed;
+        }
+        self
+    }
+
+    /// Adds the results of further files.
+    pub(crate) fn followed_by(mut self, later: Self) -> Self {
+        for file in later.files {
+            if self.files.iter().all(|known| known.location != file.location) {
+                self.files.push(file);
+            }
+        }
+        self
+    }
+
     /// Replaces the advice to repeat the command after some files have failed.
     pub(crate) fn with_hint(self, hint: &'static str) -> Self {
         Self { hint, ..self }

@@ -12,7 +12,7 @@ use std::time::Duration;
 use litepost_relay::config::{AppOutbox, Config, LoadPurpose, VariableSources};
 use litepost_relay::stores::OutboxLocation;
 
-pub(crate) use self::selection::{OutboxSelection, SelectedOutbox, describe_skipped_file, locations};
+pub(crate) use self::selection::{OutboxSelection, SelectedOutbox, describe_skipped_file, lasting_error, locations};
 pub(crate) use self::settings::{DopplerWait, on_copy_of};
 use crate::args::OutboxArgs;
 use crate::failure::CommandError;

@@ -1,9 +1,11 @@
 //! The settings that the configuration gives a destination or an outbox, whatever the destination's type.
 
+use std::fmt::Debug;
 use std::sync::Arc;
 
 use litepost_core::Millis;
 use litepost_core::pipeline::NamedTables;
+use litepost_store::StoreError;
 
 use crate::table_gate::TableOrder;
 use crate::transform::EventTransform;
@@ -21,6 +23,12 @@ pub enum OnCopy {
     New,
 }
 
+/// The other files of a pattern or a `db_dir`, as one of them sees them.
+pub trait SiblingFiles: Debug + Send + Sync {
+    /// Copies the pauses that were set for all of the destination's files into this one. Blocks.
+    fn inherit_pauses(&self, destination: &str) -> Result<(), StoreError>;
+}
+
 /// The settings of a destination that its pipeline does not hold.
 #[derive(Clone, Debug, Default)]
 pub struct DestinationSettings {
@@ -36,6 +44,8 @@ pub struct DestinationSettings {
     pub continues: bool,
     /// The time that `start` names, if it names one.
     pub start_time: Option<Millis>,
+    /// Set if the outbox is a file of a pattern or a `db_dir`.
+    pub siblings: Option<Arc<dyn SiblingFiles>>,
     /// A sink's `where` and `body`.
     pub transform: Option<Arc<dyn EventTransform>>,
     /// Set if the tables of a `db_dir` wait for each other.

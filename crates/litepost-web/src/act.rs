@@ -27,12 +27,9 @@ const WAIT_MS_MAX: u64 = 25_000;
 pub(crate) async fn perform(
     admin: &Arc<AdminState>,
     route: &'static OperationRoute,
-    mut request: OperationRequest,
+    request: OperationRequest,
     actor: &str,
 ) -> Result<Value, ApiError> {
-    if let Some(name) = &request.name {
-        (request.file, request.occurrence) = crate::recurring::extra_occurrence(&admin.shown, request.file, name)?;
-    }
     let sources = admin.shown.sources();
     let Some(source) = sources.get(request.file) else {
         return Err(ApiError::not_found(format!("there is no outbox {}", request.file)));

@@ -59,11 +59,13 @@ pub(crate) struct ApiError {
     pub(crate) status: StatusCode,
     pub(crate) message: String,
     pub(crate) hint: String,
+    /// Whether the cause is that the outbox does not exist yet.
+    pub(crate) is_not_created: bool,
 }
 
 impl ApiError {
     pub(crate) fn new(status: StatusCode, message: impl Into<String>, hint: impl Into<String>) -> Self {
-        Self { status, message: message.into(), hint: hint.into() }
+        Self { status, message: message.into(), hint: hint.into(), is_not_created: false }
     }
 
     pub(crate) fn not_found(message: impl Into<String>) -> Self {
@@ -93,7 +95,8 @@ impl From<StoreError> for ApiError {
             error if error.is_transient() => StatusCode::SERVICE_UNAVAILABLE,
             _ => StatusCode::INTERNAL_SERVER_ERROR,
         };
-        Self::new(status, error.to_string(), error.hint())
+        let is_not_created = matches!(error, StoreError::Missing { .. } | StoreError::NotMigrated);
+        Self { is_not_created, ..Self::new(status, error.to_string(), error.hint()) }
     }
 }
 

@@ -18,6 +18,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::error::{ApiError, QueryParams};
+use crate::files::FileQuery;
 use crate::history::{INTERVAL_S, ThroughputHistory};
 use crate::selectors::{ListFilter, with_warnings};
 use crate::state::AdminState;
@@ -135,7 +136,7 @@ impl AuditTail {
 async fn list_waiting(
     wait_reason: WaitReason,
     State(admin): State<Arc<AdminState>>,
-    QueryParams(query): QueryParams<WaitingQuery>,
+    FileQuery(query): FileQuery<WaitingQuery>,
 ) -> Result<Json<Value>, ApiError> {
     let page = query.read(&admin, wait_reason).await?;
     let next_cursor = page.next.map(|position| position.to_string());
@@ -145,7 +146,7 @@ async fn list_waiting(
 /// `GET /api/unrouted`.
 async fn list_unrouted(
     State(admin): State<Arc<AdminState>>,
-    QueryParams(query): QueryParams<UnroutedQuery>,
+    FileQuery(query): FileQuery<UnroutedQuery>,
 ) -> Result<Json<Value>, ApiError> {
     let page = query.read(&admin).await?;
     let warnings = ListFilter::Topic(query.topic).warnings(&admin, query.file, page.rows.len()).await;
@@ -162,7 +163,7 @@ struct GroupsQuery {
 /// `GET /api/dead/groups`: the groups of the dead letters that were neither replayed nor discarded.
 async fn list_dead_groups(
     State(admin): State<Arc<AdminState>>,
-    QueryParams(query): QueryParams<GroupsQuery>,
+    FileQuery(query): FileQuery<GroupsQuery>,
 ) -> Result<Json<Value>, ApiError> {
     let filter = DeadFilter { destination: non_empty(&query.destination), done: Some(false), ..DeadFilter::default() };
     let selection = DeadSelection { filter, same_error_as: None };

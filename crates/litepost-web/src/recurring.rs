@@ -1,5 +1,6 @@
 //! This relay's recurring events: their state, and the event that runs one now.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use axum::Json;
@@ -37,30 +38,34 @@ pub(crate) async fn list(State(admin): State<Arc<AdminState>>) -> Result<Json<Va
 }
 
 /// Builds an unscheduled occurrence of a recurring event, and returns it with the index of its outbox. `name` is either
-/// `app.name`, or a name in the outbox at `file_index`.
+/// `app.name`, or the name alone, which must be in `named_file` if the request names a file.
 pub(crate) fn extra_occurrence(
     config: &ConfigView,
-    file_index: usize,
+    named_file: Option<usize>,
     name: &str,
 ) -> Result<(usize, RecurringOccurrence), ApiError> {
     let find_in_outbox = |index: usize| {
+        let is_searched = named_file.is_none_or(|named_index| named_index == index);
         let events = config.recurring(index);
-        let event =
-            events.iter().find(|event| event.full_name() == name || (index == file_index && event.name() == name))?;
+        let event = events.iter().find(|event| event.full_name() == name || (is_searched && event.name() == name))?;
         Some((index, event.extra_occurrence(wall())))
     };
-
-    match (0..config.sources().len()).find_map(find_in_outbox) {
-        Some((index, Some(occurrence))) => Ok((index, occurrence)),
-        Some((_, None)) => Err(ApiError::new(
-            StatusCode::CONFLICT,
-            format!("the recurring event {name} is disabled"),
-            "set `enabled`, and reload the relay",
-        )),
-        None => Err(ApiError::new(
+    let mut matches: BTreeMap<usize, _> = (0..config.sources().len()).filter_map(find_in_outbox).collect();
+    if matches.is_empty() {
+        return Err(ApiError::new(
             StatusCode::NOT_FOUND,
-            format!("outbox {file_index} has no recurring event {name:?}"),
+            format!("there is no recurring event {name:?}"),
             "write APP.NAME; /api/recurring lists them",
-        )),
+        ));
     }
+
+    let index = match named_file.filter(|index| matches.contains_key(index)) {
+        Some(index) => index,
+        None => crate::files::only_file(&Vec::from_iter(matches.keys().copied()))?,
+    };
+    let occurrence = matches.remove(&index).flatten().ok_or_else(|| {
+        let message = format!("the recurring event {name} is disabled");
+        ApiError::new(StatusCode::CONFLICT, message, "set `enabled`, and reload the relay")
+    })?;
+    Ok((index, occurrence))
 }

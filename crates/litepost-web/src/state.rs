@@ -96,6 +96,10 @@ impl ServedOutbox {
         }
     }
 
+    pub(crate) fn delivers_to(&self, destination: &str) -> bool {
+        self.destinations.iter().any(|name| **name == *destination)
+    }
+
     pub(crate) fn store(&self) -> Box<dyn Store> {
         self.location.store()
     }
@@ -188,7 +192,7 @@ pub(crate) struct OutboxStatus {
 impl OutboxStatus {
     /// Takes what `reading` says of this relay's destinations, as of now.
     fn add(&mut self, source: &ServedOutbox, reading: &OutboxReading, holders: &ProcessLivenessCache) {
-        let (now, is_ours) = (wall(), |name: &str| source.destinations.iter().any(|ours| **ours == *name));
+        let (now, is_ours) = (wall(), |name: &str| source.delivers_to(name));
         let mut status = reading.recorded.status(now, holders);
         status.destinations.retain(|found| is_ours(&found.destination));
         for error in status.destinations.iter_mut().filter_map(|found| found.error.as_mut()) {

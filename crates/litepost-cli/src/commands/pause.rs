@@ -2,9 +2,15 @@
 //!
 //! Invariant: when `pause` has answered, nothing of what it names leaves until `resume`, whatever restarts in between.
 
+use std::collections::BTreeSet;
+
 use clap::Args;
+use litepost_relay::config::{App, Config};
 use litepost_relay::stores::OutboxLocation;
-use litepost_store::operations::{Operation, OperationOutcome, OperationScope, PauseRecord};
+use litepost_store::StoreError;
+use litepost_store::operations::{
+    Operation, OperationOutcome, OperationScope, PauseExtent, PauseRecord, nothing_to_resume,
+};
 use serde_json::json;
 
 use crate::args::OutboxArgs;
@@ -12,15 +18,17 @@ use crate::failure::CommandError;
 use crate::file_loop::{self, FileResults, NotDone};
 use crate::hints::quoted;
 use crate::operation_args::{AuditArgs, HandoverArgs, ScopeArgs};
-use crate::places::{DopplerWait, OutboxSelection, SelectedOutbox};
+use crate::places::{DopplerWait, OutboxSelection, SelectedOutbox, lasting_error};
 use crate::shared_key::AllFilesArgs;
-use crate::{output, report, store};
+use crate::{output, store};
 
 const PAUSE: &str = "\
 Examples:
   litepost pause shop.webhook --reason 'their maintenance'
   litepost pause shop.webhook --topic orders
-  litepost pause shop.warehouse --key order-501 --database shop.db";
+  litepost pause shop.warehouse --key order-501 --database shop.db
+
+Without --database, the pause also holds the files of a pattern or a db_dir that are created later.";
 
 const RESUME: &str = "\
 Examples:
@@ -68,10 +76,6 @@ pub(crate) fn pause(PauseCommand { flow: command }: &PauseCommand) -> Result<(),
     let selection = command.place.load_with_settings(DopplerWait::Brief)?;
     let scope = command.of.scope();
     let (results, new) = pause_everywhere(&selection, &command.destination, &scope, &command.hands, command.taking)?;
-    let own_app = command.destination.split_once('.').map(|(app, _)| app);
-    if let Some((_, pattern)) = selection.patterns().find(|(app, _)| Some(*app) == own_app) {
-        report::say(&format!("note: files of {} that are created later are not paused", pattern.display()));
-    }
 
     results.finish(|results| {
         if command.json {
@@ -87,7 +91,7 @@ pub(crate) fn pause(PauseCommand { flow: command }: &PauseCommand) -> Result<(),
     })
 }
 
-/// Pauses in every outbox file that knows the destination; whether anything was not paused before.
+/// Pauses in every outbox file of the destination; whether anything was not paused before.
 pub(crate) fn pause_everywhere(
     selection: &OutboxSelection,
     destination: &str,
@@ -95,34 +99,63 @@ pub(crate) fn pause_everywhere(
     hands: &AuditArgs,
     taking: HandoverArgs,
 ) -> Result<(FileResults, bool), CommandError> {
-    let operation = Operation::Pause { destination: destination.into(), scope: scope.clone() };
-    selection.check_operation(&operation)?;
+    let pause = |extent| Operation::Pause { destination: destination.into(), scope: scope.clone(), extent };
+    selection.check_operation(&pause(PauseExtent::OneFile))?;
     selection.warn_of_unknown_table_order();
 
-    let mut outboxes = selection.opened_for(destination)?;
-    for file in selection.unopened(destination, &outboxes) {
-        report::warning(
-            &format!(
-                "{} is not paused, because no relay has opened it yet",
-                output::harmless(&file.location.to_string())
-            ),
-            "a relay that opens it delivers its events; repeat this command then",
-        );
-    }
-    if outboxes.is_empty() {
-        // This reports the destination as unknown.
-        outboxes = selection.of_destination(destination)?;
-    }
-
     // A later table of a `db_dir` would overtake an earlier one that was paused before it.
+    let mut outboxes = files_of(selection, destination)?;
     outboxes.reverse();
 
     let mut new = false;
-    let results = file_loop::run(selection, &outboxes, |outbox| {
+    let results = run_in_all_files(selection, destination, &outboxes, |outbox| {
         let record = |outcome| new |= matches!(outcome, OperationOutcome::Paused(true));
-        Ok(hands.run(&outbox.location, taking, &operation, record)?)
+        Ok(hands.run(&outbox.location, taking, &pause(extent_for(selection, outbox)), record)?)
     });
-    Ok((results, new))
+    Ok((results.failing_unreadable(), new))
+}
+
+/// A command without `--database` means all files of a pattern or a `db_dir`.
+fn extent_for(selection: &OutboxSelection, outbox: &SelectedOutbox) -> PauseExtent {
+    let has_siblings = outbox.is_table() || selection.app_of(outbox).is_some_and(App::is_pattern);
+    if has_siblings && selection.database().is_none() { PauseExtent::AllFiles } else { PauseExtent::OneFile }
+}
+
+/// The files that know the destination, and then those of its pattern or `db_dir` that no relay has opened yet.
+fn files_of<'a>(selection: &'a OutboxSelection, destination: &str) -> Result<Vec<&'a SelectedOutbox>, CommandError> {
+    let mut outboxes = selection.opened_for(destination)?;
+    if selection.database().is_none() {
+        outboxes.extend(selection.unopened(destination, &outboxes).into_iter().filter(|outbox| has_tables(outbox)));
+    }
+    // Without any file, this reports the destination as unknown.
+    if outboxes.is_empty() { selection.of_destination(destination) } else { Ok(outboxes) }
+}
+
+/// A file without litepost's tables inherits the pauses when a relay opens it.
+fn has_tables(outbox: &SelectedOutbox) -> bool {
+    !matches!(lasting_error(&outbox.location), Some(StoreError::NotMigrated | StoreError::Missing { .. }))
+}
+
+/// Runs `work` in `outboxes`, and then in the files that have appeared meanwhile. A relay may have opened one of those
+/// before the others were changed.
+fn run_in_all_files(
+    selection: &OutboxSelection,
+    destination: &str,
+    outboxes: &[&SelectedOutbox],
+    mut work: impl FnMut(&SelectedOutbox) -> Result<(), NotDone>,
+) -> FileResults {
+    let results = file_loop::run(selection, outboxes, &mut work);
+
+    let listed: BTreeSet<OutboxLocation> =
+        outboxes.iter().map(|outbox| outbox.location.clone()).chain(selection.unreadable_files()).collect();
+    let configured_files = selection.config().into_iter().flat_map(Config::files);
+    let new_files: Vec<SelectedOutbox> = configured_files
+        .filter(|file| !listed.contains(&file.location))
+        .map(|file| SelectedOutbox { location: file.location.clone(), configured: Some(file) })
+        .filter(|outbox| outbox.route(destination).is_some() && extent_for(selection, outbox) == PauseExtent::AllFiles)
+        .filter(has_tables)
+        .collect();
+    results.followed_by(file_loop::run(selection, &Vec::from_iter(&new_files), work))
 }
 
 /// Resumes.
@@ -155,7 +188,11 @@ fn refuse_shared_hold(
 ) -> Result<(), CommandError> {
     let Some(key) = command.of.key() else { return Ok(()) };
 
-    let operation = Operation::Resume { destination: command.destination.clone(), scope: command.of.scope() };
+    let operation = Operation::Resume {
+        destination: command.destination.clone(),
+        scope: command.of.scope(),
+        extent: PauseExtent::OneFile,
+    };
     let (preview, mut is_held) = (command.hands.preview(), false);
     let would_resume = |outbox: &SelectedOutbox| {
         let note_hold = |outcome| is_held |= matches!(outcome, OperationOutcome::Resumed(report) if report.pauses == 0);
@@ -165,7 +202,7 @@ fn refuse_shared_hold(
             Err(_) => Ok(false),
         }
     };
-    let ambiguity = files.find_ambiguity(Some(key), &selection.of_destination(&command.destination)?, would_resume)?;
+    let ambiguity = files.find_ambiguity(Some(key), &selection.opened_for(&command.destination)?, would_resume)?;
 
     let command_line = format!("resume {} --key={}", quoted(&command.destination), quoted(key));
     ambiguity.filter(|_| is_held).map_or(Ok(()), |ambiguity| Err(ambiguity.into_error(&command_line, &command.hands)))
@@ -179,19 +216,22 @@ pub(crate) fn resume_everywhere(
     hands: &AuditArgs,
     taking: HandoverArgs,
 ) -> Result<(FileResults, usize), CommandError> {
-    let operation = Operation::Resume { destination: destination.into(), scope: scope.clone() };
+    let resume = |extent| Operation::Resume { destination: destination.into(), scope: scope.clone(), extent };
     selection.warn_of_unknown_table_order();
 
     let mut lines = 0;
-    let results = file_loop::run(selection, &selection.of_destination(destination)?, |outbox| {
-        let result = hands.run_or_skip(&outbox.location, taking, &operation, |outcome| {
+    let results = run_in_all_files(selection, destination, &files_of(selection, destination)?, |outbox| {
+        let mut has_resumed = false;
+        let result = hands.run_or_skip(&outbox.location, taking, &resume(extent_for(selection, outbox)), |outcome| {
             if let OperationOutcome::Resumed(resumed) = outcome {
                 lines += resumed.lines;
+                has_resumed = resumed.pauses + resumed.lines > 0;
             }
         });
         match result {
             // The pause of an unfinished command is refused too, and remains.
             Err(NotDone::Skipped(refusal)) if is_paused(&outbox.location, destination, scope)? => Err(refusal.into()),
+            Ok(()) if !has_resumed => Err(NotDone::Skipped(nothing_to_resume(destination).into())),
             result => result,
         }
     });

@@ -401,7 +401,7 @@ fn list_folder(folder: &Path) -> Result<(Vec<SelectedOutbox>, Vec<UnreadableFile
 }
 
 /// Why an outbox cannot be read, unless that may soon pass.
-fn lasting_error(location: &OutboxLocation) -> Option<StoreError> {
+pub(crate) fn lasting_error(location: &OutboxLocation) -> Option<StoreError> {
     // SQLite deletes the -wal of an empty file, which its creator may be about to use.
     if location.file().is_some_and(|path| path.metadata().is_ok_and(|metadata| metadata.len() == 0)) {
         return Some(StoreError::NotMigrated);

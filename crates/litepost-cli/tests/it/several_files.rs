@@ -1,8 +1,10 @@
 //! Commands on several outbox files, and on files that `--database` or `--db-dir` selects.
 
+mod api;
 mod flags;
 mod lists;
 mod new_files;
+mod pauses;
 mod rewind;
 
 use litepost_testkit::cli::Project;
@@ -126,7 +128,8 @@ fn a_total_says_how_many_files_it_covers() {
     assert_eq!(project.litepost(&["pause", "shop.audit", "--json"]).json()["paused"], false);
 
     damage(&project, TENANTS[1]);
-    assert_eq!(project.good(&["pause", "shop.audit"]), "shop.audit was already paused in 2 of 3 files\n");
+    let answer = project.litepost(&["pause", "shop.audit"]);
+    assert_eq!((answer.code, &*answer.stdout), (1, "paused shop.audit in 2 of 3 files\n"));
 }
 
 #[test]
@@ -166,7 +169,6 @@ fn every_command_names_a_file_that_it_cannot_read() {
     damage(&project, TENANTS[1]);
 
     let others = [
-        "pause shop.audit",
         "resume shop.audit",
         "retry shop.audit",
         "skip shop.audit --all",
@@ -182,9 +184,18 @@ fn every_command_names_a_file_that_it_cannot_read() {
         "blocked",
         "scheduled",
     ];
-    let verdicts = ["drain shop.audit --timeout 0", "status", "verify", "doctor", "migrate", "where x", "cancel x"];
+    let verdicts = [
+        "pause shop.audit",
+        "drain shop.audit --timeout 0",
+        "status",
+        "verify",
+        "doctor",
+        "migrate",
+        "where x",
+        "cancel x",
+    ];
     for selection in [&[][..], &["--database", "tenants"]] {
-        for (lines, code) in [(&others[..], 0), (&verdicts, 1)] {
+        for (lines, code) in [(&verdicts[..1], 1), (&others, 0), (&verdicts[1..], 1)] {
             for line in lines {
                 let answer = project.litepost(&[&words(line), selection].concat());
                 assert!(answer.code == code && answer.says("b.db"), "{line} {selection:?}: {answer:#?}");

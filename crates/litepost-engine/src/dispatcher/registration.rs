@@ -49,9 +49,12 @@ impl RegistrationRequest {
         let step = self.tracker.next_step(may_request_handover);
 
         if step == AssignmentStep::Join {
-            // This precedes the registration, because any relay may deliver as soon as the lanes exist.
+            // Both precede the registration, because any relay may deliver as soon as the lanes exist.
             if let Some(time) = settings.start_time {
                 future_start::record(store.stored(), name, time, !is_registered)?;
+            }
+            if let Some(siblings) = settings.siblings.as_ref().filter(|_| !is_registered) {
+                siblings.inherit_pauses(name)?;
             }
 
             // While blocked events postpone the configured assignment, the stored one applies in the interim.

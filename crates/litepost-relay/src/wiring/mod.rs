@@ -3,6 +3,7 @@
 //! Called by `litepost run` and by programs that embed a relay. Invariant: every key that concerns delivery arrives
 //! here; one that cannot be honoured was refused when the configuration was read.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,6 +16,7 @@ use litepost_store::lanes::DestinationFilter;
 use litepost_store::routing::UnroutedRetention;
 
 use crate::config::{self, Config, DeliveryPolicy, Destination, OutboxFile, StartSetting};
+use crate::relay::siblings::{AppFiles, Siblings};
 use crate::relay::{self, DestinationConfig, LiveSettings, OutboxConfig, RelayConfig, SourceConfig, StoredSettings};
 use crate::rename::RenameDetector;
 use crate::sink::SinkFactory;
@@ -54,6 +56,11 @@ impl Config {
 
     fn build_relay(&self, wanted: &dyn Fn(&OutboxFile) -> bool, applies_defaults: bool) -> RelayConfig {
         let (mut files, mut seen) = (self.files(), std::collections::HashSet::new());
+        let mut files_by_app = HashMap::<String, AppFiles>::new();
+        for file in files.iter().filter(|file| file.table.is_some() || is_pattern(self, file)) {
+            files_by_app.entry(file.app.clone()).or_default().lock().push(file.location.clone());
+        }
+
         // A new file may match the patterns of two apps.
         files.retain(|file| !file.routes.is_empty() && seen.insert(file.location.clone()) && wanted(file));
 
@@ -62,6 +69,12 @@ impl Config {
             let changes = file.location.file().and_then(|path| declarations.remove(path));
             let mut source =
                 source(self, file, changes.filter(|declared| applies_defaults || !declared.tables.is_empty()));
+            if let Some(all) = files_by_app.get(&file.app) {
+                let siblings = Arc::new(Siblings { own: file.location.clone(), all: Arc::clone(all) });
+                for destination in &mut source.destinations {
+                    Arc::make_mut(&mut destination.settings).siblings = Some(Arc::clone(&siblings) as _);
+                }
+            }
             if applies_defaults {
                 source.live.stored.unrouted_retention.get_or_insert_default();
             }
@@ -223,6 +236,10 @@ fn window_bytes(file: &OutboxFile, destination: &Destination, policy: &DeliveryP
 
 fn topics(file: &OutboxFile, destination: &Destination) -> TopicFilter {
     file.table.as_ref().map_or_else(|| destination.filter(), |table| TopicFilter::exact([table]))
+}
+
+fn is_pattern(config: &Config, file: &OutboxFile) -> bool {
+    config.apps.iter().any(|app| app.name == file.app && app.is_pattern())
 }
 
 /// The file's name among those of its pattern.

@@ -5,13 +5,25 @@
 
 use litepost_core::pipeline::{BlockedState, OperatorDecisions};
 use serde::Serialize;
-use serde_json::json;
+use serde_json::{Value as Json, json};
 
+use super::operator::OperationTx;
 use super::unfinished_skip::SkipSelection;
-use super::{OperationScope, Operator, PauseRecord, refused};
+use super::{OperationScope, Operator, PauseRecord, refused, shared_pauses};
 use crate::admin::KeyFilter;
 use crate::snapshot::Snapshot;
 use crate::{StoreError, clock};
+
+/// The files that a command pauses or resumes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum PauseExtent {
+    /// Only this one, which must know the destination.
+    #[default]
+    OneFile,
+    /// All files of a pattern or a `db_dir`, including those that no relay has opened yet and those created later. The
+    /// caller runs the operation in each file that exists.
+    AllFiles,
+}
 
 /// What [`Operator::resume`] did.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -25,6 +37,15 @@ pub struct ResumeReport {
 impl Operator {
     /// Stops delivery of a destination, topic or key. False if it was paused already.
     pub fn pause(&mut self, destination: &str, scope: &OperationScope) -> Result<bool, StoreError> {
+        self.pause_in(PauseExtent::OneFile, destination, scope)
+    }
+
+    pub(super) fn pause_in(
+        &self,
+        extent: PauseExtent,
+        destination: &str,
+        scope: &OperationScope,
+    ) -> Result<bool, StoreError> {
         if matches!(scope, OperationScope::Topic(name) if name.is_empty()) {
             return Err(refused(
                 "the topic must not be empty",
@@ -32,7 +53,7 @@ impl Operator {
             ));
         }
 
-        self.with_exclusive_lanes("pause", destination, |tx| {
+        self.with_lanes_in(extent, "pause", destination, |tx| {
             // This pause replaces that of an unfinished command, which would end with the command.
             let is_new_pause = find_pause(&*tx, destination, scope)?.is_none_or(|pause| pause.is_unfinished_command());
             for pause in unfinished_skips(&*tx, destination, scope)? {
@@ -49,13 +70,27 @@ impl Operator {
                     reason: self.attribution.reason.clone(),
                 })?;
             }
+            if extent == PauseExtent::AllFiles
+                && let Some(pause) = find_pause(&*tx, destination, scope)?
+            {
+                tx.write(|tx| shared_pauses::mark(tx, &pause))?;
+            }
             Ok((is_new_pause, json!({ "scope": scope.kind(), "name": scope.name(), "new": is_new_pause })))
         })
     }
 
     /// Ends a pause. A topic or key that is not paused is released from behind its dead letter (`on_dead = "hold"`).
     pub fn resume(&mut self, destination: &str, scope: &OperationScope) -> Result<ResumeReport, StoreError> {
-        self.with_exclusive_lanes("resume", destination, |tx| {
+        self.resume_in(PauseExtent::OneFile, destination, scope)
+    }
+
+    pub(super) fn resume_in(
+        &self,
+        extent: PauseExtent,
+        destination: &str,
+        scope: &OperationScope,
+    ) -> Result<ResumeReport, StoreError> {
+        self.with_lanes_in(extent, "resume", destination, |tx| {
             let pause = find_pause(&*tx, destination, scope)?;
             let unfinished_skip = unfinished_skips(&*tx, destination, scope)?.into_iter().next();
             if let Some(pause) = unfinished_skip.or_else(|| pause.clone().filter(PauseRecord::is_unfinished_command)) {
@@ -79,11 +114,14 @@ impl Operator {
             };
             let release_totals = groups_to_release.map(|filter| tx.key_totals(&filter)).transpose()?;
             let group_count = release_totals.map_or(0, |totals| totals.keys);
+            if extent == PauseExtent::AllFiles {
+                tx.write(|tx| shared_pauses::unmark(tx, destination, scope))?;
+            }
             if pause.is_none() && group_count == 0 {
-                return Err(refused(
-                    format!("no matching pause or hold at {destination}"),
-                    "run `litepost status` to list the pauses, then pass the same --topic or --key",
-                ));
+                return match extent {
+                    PauseExtent::OneFile => Err(nothing_to_resume(destination)),
+                    PauseExtent::AllFiles => Ok((ResumeReport { pauses: 0, lines: 0 }, Json::Null)),
+                };
             }
 
             tx.write(|tx| {
@@ -94,6 +132,28 @@ impl Operator {
             Ok((report, json!({ "scope": scope.kind(), "name": scope.name(), "lines": group_count })))
         })
     }
+
+    fn with_lanes_in<T>(
+        &self,
+        extent: PauseExtent,
+        action: &'static str,
+        destination: &str,
+        operation: impl FnMut(OperationTx<'_>) -> Result<(T, Json), StoreError>,
+    ) -> Result<T, StoreError> {
+        match extent {
+            PauseExtent::OneFile => self.with_exclusive_lanes(action, destination, operation),
+            PauseExtent::AllFiles => self.with_exclusive_lanes_of(action, Some(destination), operation),
+        }
+    }
+}
+
+/// The refusal of a resume that finds nothing. With [`PauseExtent::AllFiles`], a file returns an empty report instead.
+#[must_use]
+pub fn nothing_to_resume(destination: &str) -> StoreError {
+    refused(
+        format!("no matching pause or hold at {destination}"),
+        "run `litepost status` to list the pauses, then pass the same --topic or --key",
+    )
 }
 
 /// The pauses of unfinished skips, if `scope` is the whole destination.

@@ -6,12 +6,14 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use litepost_core::Seq;
 use litepost_store::StoredValue;
 use litepost_store::dead::DeadFilter;
-use litepost_store::operations::{DeadLetters, NewBody, OperationScope, RecurringOccurrence, RewindTo};
+use litepost_store::operations::{DeadLetters, NewBody, OperationScope, PauseExtent, RecurringOccurrence, RewindTo};
 use serde::Deserialize;
 use serde_json::Value;
 
 use crate::error::ApiError;
 use crate::events::time;
+use crate::files::FileName;
+use crate::state::AdminState;
 
 /// The default number of dead letters in one request.
 const DEFAULT_LIMIT: u32 = 1_000;
@@ -24,7 +26,13 @@ const NO_HINT: &str = "";
 #[allow(clippy::struct_excessive_bools, reason = "the flags are fields of a JSON body, independent of each other")]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct OperationRequest {
+    #[serde(rename = "file")]
+    pub(crate) file_name: Option<FileName>,
+    /// The index of the selected outbox.
+    #[serde(skip)]
     pub(crate) file: usize,
+    #[serde(skip)]
+    pub(crate) extent: PauseExtent,
     pub(crate) actor: Option<String>,
     pub(crate) reason: Option<String>,
     pub(crate) dry_run: bool,
@@ -80,8 +88,20 @@ fn time_text<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option
 }
 
 impl OperationRequest {
+    /// Finds the outbox that the request means, and the occurrence of a recurring event that it names.
+    pub(crate) fn with_file_selected(mut self, admin: &AdminState) -> Result<Self, ApiError> {
+        let file_name = self.file_name.as_ref().map(|FileName(name)| name.as_str());
+        if let Some(name) = &self.name {
+            let named_file = file_name.map(|name| admin.file_named(name)).transpose()?;
+            (self.file, self.occurrence) = crate::recurring::extra_occurrence(&admin.shown, named_file, name)?;
+        } else {
+            self.file = admin.select_file(file_name, self.destination.as_deref())?;
+        }
+        Ok(self)
+    }
+
     /// The destination, for routes that require the field.
-    pub(super) fn destination(&self) -> String {
+    pub(crate) fn destination(&self) -> String {
         self.destination.clone().unwrap_or_default()
     }
 

@@ -56,15 +56,14 @@ async fn every_route_of_the_document_answers() {
     let found: serde_json::Value =
         serde_json::from_str(&get(&format!("{base}/api/events?key=k2&topic=ord*")).await.1).unwrap();
     assert_eq!((found["events"].as_array().unwrap().len(), &found["events"][0]["seq"]), (1, &2.into()));
-    for wrong in
-        ["events?colour=red", "events?since=yesterday", "events?file=-1", "events/x/1", "progress", "audit?limit=-1"]
-    {
+    for wrong in ["events?colour=red", "events?since=yesterday", "events?file=0&file=1", "progress", "audit?limit=-1"] {
         let (status, text) = get(&format!("{base}/api/{wrong}")).await;
         let told: serde_json::Value = serde_json::from_str(&text).unwrap_or_else(|_| panic!("{wrong}: {text}"));
         assert!(status == StatusCode::BAD_REQUEST && told["error"].is_string() && told["hint"].is_string(), "{told}");
     }
     assert_eq!(get(&format!("{base}/api/events/0/99")).await.0, StatusCode::NOT_FOUND);
     assert_eq!(get(&format!("{base}/api/events/0/x")).await.0, StatusCode::NOT_FOUND);
+    assert_eq!(get(&format!("{base}/api/events/x/1")).await.0, StatusCode::NOT_FOUND);
     assert_eq!(get(&format!("{base}/api/events/7/1")).await.0, StatusCode::NOT_FOUND);
 }
 

@@ -83,15 +83,6 @@ fn drain_waits_for_the_new_file_of_a_table() {
 }
 
 #[test]
-fn pause_warns_of_a_new_file() {
-    let project = new_tenant("");
-
-    let warnings = project.bad(0, &["pause", "shop.audit"]);
-    assert!(warnings.contains("tenants/new.db is not paused") && !warnings.contains("old.db"), "{warnings}");
-    assert!(project.bad(1, &["pause", "shop.audit", "--database", NEW]).contains("tenants/new.db is not paused"));
-}
-
-#[test]
 fn status_says_that_a_running_relay_has_not_opened_a_new_file() {
     let project = new_tenant("");
     enqueue(&project, "--topic t");
