@@ -49,8 +49,8 @@ impl DestinationConfig {
         Arc::make_mut(&mut self.settings).receiver = None;
     }
 
-    /// Whether the two deliver in the same way. `start` is not compared directly: it matters only for a new
-    /// destination, and as part of the receiver's hash, which covers a sink's type, `start` and address.
+    /// Whether the two deliver in the same way. Of `start`, only a time is compared, which may still be awaited.
+    /// Other values matter only for a new destination, and as part of the receiver's hash.
     #[must_use]
     pub fn is_same(&self, other: &Self) -> bool {
         let has_same_fingerprint = self.fingerprint.is_some() && self.fingerprint == other.fingerprint;
@@ -63,6 +63,7 @@ impl DestinationConfig {
             && self.pipeline == other.pipeline
             && limits_of(self) == limits_of(other)
             && self.settings.receiver == other.settings.receiver
+            && self.settings.start_time == other.settings.start_time
     }
 }
 

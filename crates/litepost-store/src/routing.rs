@@ -23,6 +23,7 @@
 mod change;
 mod ending;
 mod first;
+mod future_starts;
 mod gains;
 mod group;
 mod lane;

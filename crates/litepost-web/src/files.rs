@@ -38,14 +38,13 @@ impl AdminState {
         }
 
         let outboxes = self.shown.sources();
-        let matches = match name.parse::<usize>() {
-            Ok(index) => Vec::from_iter((index < outboxes.len()).then_some(index)),
-            Err(_) => {
-                let exact_matches = indexes_where(&outboxes, |outbox| outbox.location.to_string() == name);
-                let ends_with_name =
-                    |outbox: &ServedOutbox| outbox.location.file().is_some_and(|path| path.ends_with(Path::new(name)));
-                if exact_matches.is_empty() { indexes_where(&outboxes, ends_with_name) } else { exact_matches }
-            }
+        let matches = if let Ok(index) = name.parse::<usize>() {
+            Vec::from_iter((index < outboxes.len()).then_some(index))
+        } else {
+            let exact_matches = indexes_where(&outboxes, |outbox| outbox.location.to_string() == name);
+            let ends_with_name =
+                |outbox: &ServedOutbox| outbox.location.file().is_some_and(|path| path.ends_with(Path::new(name)));
+            if exact_matches.is_empty() { indexes_where(&outboxes, ends_with_name) } else { exact_matches }
         };
 
         match matches[..] {

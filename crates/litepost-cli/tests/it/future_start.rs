@@ -77,3 +77,35 @@ fn a_future_start_takes_nothing_from_an_existing_destination() {
     project.configure(&config("2100-01-01T00:00:00Z"));
     assert_eq!(deliver(&project), [1]);
 }
+
+#[test]
+fn a_reload_ends_the_wait() {
+    let project = registered("2100-01-01T00:00:00Z");
+    let mut relay = project.relay();
+    relay.until_logged("earlier events are not delivered");
+    project.configure(&config("'now'"));
+    project.good(&["reload"]);
+
+    enqueue(&project, 1, -1);
+    relay.until("the row arrives", |_| project.column::<i64>("copy.sqlite", "SELECT id FROM t") == [1]);
+}
+
+#[test]
+fn earlier_events_that_nobody_has_taken_are_kept() {
+    let project = Project::with_config(
+        "[app.shop]\ndatabase = 'shop.db'\n\
+         [app.shop.sink.audit]\ntype = 'file'\nstart = 2100-01-01T00:00:00Z\nconnection.path = 'events.jsonl'\n",
+    );
+    project.good(&["migrate"]);
+    project.good(&["run", "--until-idle"]);
+    (1..=5).for_each(|id| enqueue(&project, id, -1));
+    project.good(&["run", "--until-idle"]);
+    project.good(&["prune", "--now"]);
+    assert_eq!(project.column::<i64>("shop.db", "SELECT count(*) FROM litepost_unrouted"), [5]);
+
+    project.configure(
+        &(project.read("litepost.toml") + "[app.shop.sink.all]\ntype = 'file'\nconnection.path = 'all.jsonl'"),
+    );
+    project.good(&["run", "--until-idle"]);
+    assert_eq!((project.json_lines("all.jsonl").len(), project.read("events.jsonl")), (5, String::new()));
+}

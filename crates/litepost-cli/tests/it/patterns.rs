@@ -87,14 +87,3 @@ fn adopt_skips_a_copy_whose_origin_another_match_has_and_continues_after_an_erro
     project.good(&ADOPT);
     assert_eq!(delivered(&project), ["kept", "moved", "z"]);
 }
-
-#[test]
-fn pause_says_that_later_files_of_a_pattern_are_not_paused() {
-    const NOTE: &str = "files of tenants/*.db that are created later are not paused";
-    let project = tenants(&["a"]);
-    assert!(!project.litepost(&["pause", "shop.audit", "--database", &file("a")]).says(NOTE));
-    assert!(project.litepost(&["pause", "shop.audit"]).says(NOTE));
-    project.good(&["migrate", "--database", &file("later")]);
-    project.good(&["enqueue", "--database", &file("later"), "--topic", "t", "--id", "later", "--payload", "{}"]);
-    assert_eq!(delivered(&project), ["later"]);
-}

@@ -72,6 +72,12 @@ impl LaneTask {
 
         if let Some(start) = initial_state.awaited_start {
             pipeline.start_at(start);
+
+            let wait_ms = start.since(clock::wall());
+            if wait_ms > 0 && self.lane.index == 0 && !self.turns.takes_turns() {
+                let wait = litepost_store::text::age(wait_ms);
+                tracing::info!(destination = %self.destination, "`start` is in {wait}; earlier events are not delivered");
+            }
         }
         if self.has_max_pending {
             pipeline.keep_backlogs_in_window();

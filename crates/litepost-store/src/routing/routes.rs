@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use litepost_core::{Event, HeaderFilter, LaneAssignment, Ordering, Seq, SeqRanges, TopicFilter};
 use serde::{Deserialize, Serialize};
 
+use super::future_starts::FutureStarts;
 use super::ranges::{gapless_end, highest_seq, up_to};
 use super::{
     BAD_SETTING, ConfiguredDestination, DestinationProfile, LanePosition, StoredState, UnsettledLedgerRows,
@@ -344,40 +345,25 @@ pub(super) fn save_route(store: &dyn StoredState, new_route: &LaneRoute) -> Resu
     })
 }
 
-/// Excludes the events that a lane has passed over while it waited for its `start`, which moved its start position.
-fn follow_future_start(
-    store: &dyn StoredState,
-    route: &mut LaneRoute,
-    lanes: &[LanePosition],
-) -> Result<(), StoreError> {
-    let own_lanes = lanes.iter().filter(|lane| lane.destination == route.destination());
-    let start_after = own_lanes.map(|lane| lane.start_after).max().unwrap_or_default();
-
-    if gapless_end(&route.settled_at_open) < start_after
-        && crate::future_start::read(store, route.destination())?.is_some()
-    {
-        route.settled_at_open.insert_range(Seq(1), start_after);
-    }
-    Ok(())
-}
-
 /// All lanes and their routes, including the routes of forgotten destinations.
 pub(super) struct RoutingHistory {
     pub(super) lanes: Vec<LanePosition>,
     recorded_routes: Vec<LaneRoute>,
     /// For lanes without an open route. They count as taking everything that they have not passed.
     assumed_routes: Vec<LaneRoute>,
+    pub(super) future_starts: FutureStarts,
 }
 
 impl RoutingHistory {
     pub(super) fn load(store: &dyn StoredState) -> Result<Self, StoreError> {
         let lanes = store.lane_positions()?;
         let mut recorded_routes = Vec::new();
+        let mut future_starts = FutureStarts::default();
         for (name_suffix, json) in store.settings_under(meta::ROUTES)? {
             let (destination, lane) = meta::lane_of_routes(&name_suffix).ok_or(BAD_SETTING)?;
             let mut routes = parse_routes(destination, lane, &json)?;
             if let Some(first_route) = routes.iter_mut().find(|route| !route.is_forgotten()) {
-                follow_future_start(store, first_route, &lanes)?;
+                future_starts.apply(store, first_route, &lanes)?;
             }
             recorded_routes.extend(routes);
         }
@@ -386,7 +372,7 @@ impl RoutingHistory {
         recorded_routes.retain(|route| route.is_closed() || lanes.iter().any(|lane| lane.is_lane_of(route)));
 
         // `with_routes` fills in the assumed routes.
-        Ok(Self { lanes, recorded_routes, assumed_routes: Vec::new() }.with_routes(Vec::new()))
+        Ok(Self { lanes, recorded_routes, assumed_routes: Vec::new(), future_starts }.with_routes(Vec::new()))
     }
 
     /// Adds open routes in memory, and assumes a route that takes everything for each lane that still has no open one.
@@ -465,7 +451,7 @@ impl RoutingHistory {
         let present_starts = self.lanes.iter().map(|lane| lane.start_after);
         let closed_routes = self.recorded_routes.iter().filter(|route| route.is_closed());
         let past_starts = closed_routes.map(|route| gapless_end(&route.settled_at_open));
-        present_starts.chain(past_starts).min().unwrap_or_default()
+        present_starts.chain(past_starts).chain(self.future_starts.earliest_registration).min().unwrap_or_default()
     }
 
     /// The recorded and assumed routes that took the event, or will.

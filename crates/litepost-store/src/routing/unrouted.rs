@@ -71,8 +71,10 @@ impl<'a> UnroutedClassifier<'a> {
         })
     }
 
+    /// The last position that can be checked.
     fn max_cursor(&self) -> Seq {
-        self.history.lanes.iter().map(|lane| lane.acked).max().unwrap_or_default()
+        let cursors = self.history.lanes.iter().map(|lane| lane.acked);
+        self.history.future_starts.decided_through.or(cursors.max()).unwrap_or_default()
     }
 
     /// Whether some destination has taken every event from `after_seq` to the slowest cursor, so none has to be read.
