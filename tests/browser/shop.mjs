@@ -63,7 +63,7 @@ async function billingService() {
 export async function startRelay(folder, token = "") {
   const relay = spawn(binary, ["run", "--admin", "127.0.0.1:0"], {
     cwd: folder,
-    env: { ...process.env, LOG_LEVEL: "info", LITEPOST_ADMIN_TOKEN: token },
+    env: { ...process.env, LOG_LEVEL: "info", LITEPOST_ADMIN_TOKEN: token, LITEPOST_ADMIN_AUTH: "none" },
     stdio: ["ignore", "ignore", "pipe"],
   });
   const base = await new Promise((found, failed) => {

@@ -413,7 +413,7 @@ def test_tracebacks_are_kept_with_their_causes(jobs):
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
         address = "{}:{}".format(*free.getsockname())
-    top = f"[admin]\nlisten = '{address}'"
+    top = f"[admin]\nlisten = '{address}'\nauth = 'none'"
     jobs.configure("retry = { first = '1d', cap = '1d', max_attempts = 2 }", top=top)
     jobs.enqueue("a", "fail")
     jobs.spawn("run")

@@ -1,63 +1,48 @@
 //! Who may ask: Host, Origin and token of every request.
 //!
-//! Called by the router before anything else. Invariants: a browser that was lured here by another site's name or page
-//! is refused before any handler runs; tokens are compared in constant time.
+//! Called by the router before anything else. Invariant: a browser that was lured here by another site's name or page
+//! is refused before any handler runs.
 
+use std::borrow::Cow;
 use std::collections::HashSet;
-use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, LazyLock};
 
 use axum::extract::{ConnectInfo, Request, State};
-use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
+use axum::http::uri::Authority;
+use axum::http::{HeaderMap, HeaderValue, StatusCode, Uri, header};
 use axum::middleware::Next;
-use axum::response::{IntoResponse, Response};
+use axum::response::{IntoResponse, Redirect, Response};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use subtle::ConstantTimeEq as _;
 
 use crate::error::ApiError;
 use crate::limits::{FailedLogins, LOGIN_WINDOW};
-
-/// The shortest token that is accepted.
-const TOKEN_CHARACTERS_MIN: usize = 16;
+use crate::token::AccessToken;
 
 /// Nothing from elsewhere, nothing inline, no frames.
 const POLICY: &str = "default-src 'none'; style-src 'self'; script-src 'self'; img-src 'self' data:; connect-src 'self'; \
                           form-action 'self'; frame-ancestors 'none'; base-uri 'none'";
 
-/// A secret that an operator's client sends: `Authorization: Bearer …`, or as the password of Basic, which browsers ask
-/// for.
-#[derive(Clone)]
-pub struct AccessToken(Arc<str>);
+/// The routes that need no credentials under a generated token.
+const PROBES: [&str; 2] = ["/ready", "/metrics"];
 
-impl AccessToken {
-    /// Takes a token of at least 16 characters.
-    pub fn new(text: &str) -> Result<Self, &'static str> {
-        let text = text.trim();
-        if text.len() < TOKEN_CHARACTERS_MIN {
-            return Err("the admin token is shorter than 16 characters");
-        }
-        Ok(Self(text.into()))
-    }
-
-    fn is(&self, given: &[u8]) -> bool {
-        self.0.as_bytes().ct_eq(given).into()
-    }
-}
-
-impl fmt::Debug for AccessToken {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Token(…)")
-    }
+/// How far a request is trusted. Handlers get it as an extension.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Access {
+    Full,
+    /// A health check or a scrape without credentials. Its response must quote no payload and no error.
+    Probe,
 }
 
 /// The allowed hosts and the token that requests are checked against.
 pub(crate) struct AccessGuard {
-    /// `Host` headers that mean this listener; checked only without a token. A token replaces the check: a proxy or a
-    /// tunnel has its own name, and a browser sends no saved token to a rebound one.
+    /// `Host` headers that mean this listener; checked only for a request that needs no token. A token replaces the
+    /// check: a proxy or a tunnel has its own name, and a browser sends no saved token to a rebound one.
     hosts: HashSet<String>,
     token: Option<AccessToken>,
+    /// It includes the port, because all ports of a host share their cookies.
+    cookie_name: String,
     failed: FailedLogins,
 }
 
@@ -66,33 +51,66 @@ impl AccessGuard {
         let port = address.port();
         let names = ["127.0.0.1", "localhost", "[::1]"].map(|name| format!("{name}:{port}"));
         let hosts = names.into_iter().chain([address.to_string()]).collect();
-        Self { hosts, token, failed: FailedLogins::new(failed_logins_max) }
+        Self { hosts, token, cookie_name: format!("litepost_{port}"), failed: FailedLogins::new(failed_logins_max) }
     }
 
-    fn refuses(&self, client: IpAddr, headers: &HeaderMap, uri_host: Option<&str>) -> Option<ApiError> {
+    fn admit(&self, client: IpAddr, headers: &HeaderMap, uri: &Uri) -> Result<Access, ApiError> {
+        let uri_host = uri.authority().map(Authority::as_str);
         let host = uri_host.or_else(|| text(headers.get(header::HOST))).unwrap_or_default().to_ascii_lowercase();
-        if self.token.is_none() && !self.hosts.contains(&host) {
-            return Some(ApiError::new(
-                StatusCode::FORBIDDEN,
-                "the Host header names another machine",
-                "use http://127.0.0.1 or http://localhost with the listener's port, or set a token to use a proxy or a tunnel",
-            ));
+        if self.token.is_none() {
+            self.require_own_host(&host)?;
         }
         if !self.is_same_origin(headers, &host) {
-            let hint = "a proxy must pass on the browser's Host, or send it as X-Forwarded-Host";
-            return Some(ApiError::new(StatusCode::FORBIDDEN, "the request comes from another site", hint));
+            let hint = "a proxy must pass on the browser's Host with its port ($http_host in nginx), or send it as X-Forwarded-Host";
+            return Err(ApiError::new(StatusCode::FORBIDDEN, "the request comes from another site", hint));
         }
-        let (token, given) = (self.token.as_ref()?, credentials(headers).map(|(_, token)| token));
-        if given.as_ref().is_some_and(|given| token.is(given)) {
-            return None;
+
+        let Some(token) = &self.token else { return Ok(Access::Full) };
+        let given = credentials(headers).map(|(_, token)| token);
+        if given.as_ref().is_some_and(|given| token.matches(given)) || self.has_cookie(token, headers) {
+            return Ok(Access::Full);
         }
+        if token.is_generated() && PROBES.contains(&uri.path()) {
+            return self.require_own_host(&host).map(|()| Access::Probe);
+        }
+
         let limited = given.and_then(|_| self.failed.record(client, tokio::time::Instant::now()));
         // Only after a 401 does a browser ask again, so an operator who mistyped must get one.
         let navigating = text(headers.get("sec-fetch-mode")) == Some("navigate");
-        limited.filter(|_| !navigating).or_else(|| {
-            let hint = "send Authorization: Bearer TOKEN";
-            Some(ApiError::new(StatusCode::UNAUTHORIZED, "the token is missing or wrong", hint))
-        })
+        Err(limited
+            .filter(|_| !navigating)
+            .unwrap_or_else(|| ApiError::new(StatusCode::UNAUTHORIZED, "the token is missing or wrong", token.hint())))
+    }
+
+    fn require_own_host(&self, host: &str) -> Result<(), ApiError> {
+        if self.hosts.contains(host) {
+            return Ok(());
+        }
+        Err(ApiError::new(
+            StatusCode::FORBIDDEN,
+            "the Host header names another machine",
+            "use http://127.0.0.1 or http://localhost with the listener's port; a proxy or a tunnel needs a token",
+        ))
+    }
+
+    fn has_cookie(&self, token: &AccessToken, headers: &HeaderMap) -> bool {
+        let mut lines =
+            headers.get_all(header::COOKIE).into_iter().map(|line| String::from_utf8_lossy(line.as_bytes()));
+        let has_token = |line: Cow<'_, str>| {
+            let mut cookies = line.split(';').filter_map(|cookie| cookie.trim().split_once('='));
+            cookies.any(|(name, value)| name == self.cookie_name && token.matches(value.as_bytes()))
+        };
+        token.is_generated() && lines.any(has_token)
+    }
+
+    /// If `uri` is the link with a generated token, returns the response that stores it in a cookie and leaves the link.
+    fn sign_in(&self, uri: &Uri) -> Option<Response> {
+        let token = self.token.as_ref().filter(|token| token.is_generated() && uri.path() == "/")?;
+        let given = uri.query()?.strip_prefix("token=").filter(|given| token.matches(given.as_bytes()))?;
+
+        // Without a `Path`, the cookie covers the folder of the link, which a proxy may have moved.
+        let cookie = format!("{}={given}; HttpOnly; SameSite=Strict", self.cookie_name);
+        Some(([(header::SET_COOKIE, cookie)], Redirect::to("./")).into_response())
     }
 
     /// A browser sends Origin with every request that can change something, and with those of other sites.
@@ -145,13 +163,23 @@ fn credentials(headers: &HeaderMap) -> Option<(String, Vec<u8>)> {
 pub(crate) async fn check(
     State(guard): State<Arc<AccessGuard>>,
     ConnectInfo(client): ConnectInfo<SocketAddr>,
-    request: Request,
+    mut request: Request,
     next: Next,
 ) -> Response {
-    let host = request.uri().authority().map(|authority| authority.as_str().to_owned());
-    let mut response = match guard.refuses(client.ip(), request.headers(), host.as_deref()) {
-        None => next.run(request).await,
-        Some(refusal) => {
+    let admission = match guard.sign_in(request.uri()) {
+        Some(redirect) => Ok(redirect),
+        None => match guard.admit(client.ip(), request.headers(), request.uri()) {
+            Ok(access) => {
+                request.extensions_mut().insert(access);
+                Ok(next.run(request).await)
+            }
+            Err(refusal) => Err(refusal),
+        },
+    };
+
+    let mut response = match admission {
+        Ok(response) => response,
+        Err(refusal) => {
             let mut response = refusal.into_response();
             if response.status() == StatusCode::TOO_MANY_REQUESTS {
                 response.headers_mut().insert(header::RETRY_AFTER, LOGIN_WINDOW.as_secs().into());
@@ -184,7 +212,7 @@ mod tests {
         for (name, value) in headers {
             map.insert(header::HeaderName::from_bytes(name.as_bytes()).unwrap(), value.parse().unwrap());
         }
-        guard.refuses([127, 0, 0, 1].into(), &map, None).map(|refusal| refusal.status)
+        guard.admit([127, 0, 0, 1].into(), &map, &Uri::default()).err().map(|refusal| refusal.status)
     }
 
     fn loopback() -> AccessGuard {

@@ -18,7 +18,7 @@ use serde::de::DeserializeOwned;
 #[non_exhaustive]
 pub enum WebError {
     /// Everybody on the network could operate the relay.
-    #[error("{address} can be reached from other machines, and there is no token")]
+    #[error("{address} can be reached from other machines, and no token is configured")]
     Exposed {
         /// The address.
         address: SocketAddr,

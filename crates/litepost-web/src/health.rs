@@ -4,20 +4,31 @@
 
 use std::sync::Arc;
 
-use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
+use axum::{Extension, Json};
 use litepost_store::health::{HealthFinding, Severity};
 
+use crate::auth::Access;
 use crate::state::{self, AdminState, OutboxStatus};
 
 pub(crate) async fn live() -> &'static str {
     "live\n"
 }
 
-pub(crate) async fn ready(State(admin): State<Arc<AdminState>>) -> Response {
-    let trouble = trouble(&state::look(&admin.shown).await, admin.freshness_ms);
+pub(crate) async fn ready(State(admin): State<Arc<AdminState>>, Extension(access): Extension<Access>) -> Response {
+    let mut files = state::look(&admin.shown).await;
+    let trouble = match access {
+        Access::Full => trouble(&files, admin.freshness_ms),
+        Access::Probe => {
+            for error in files.iter_mut().filter_map(|file| file.error.as_mut()) {
+                "the outbox cannot be used".clone_into(error);
+            }
+            reasons(&files, admin.freshness_ms, summary_of_error)
+        }
+    };
+
     let status = if trouble.is_empty() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     (status, Json(serde_json::json!({ "ready": trouble.is_empty(), "trouble": trouble }))).into_response()
 }
@@ -27,10 +38,14 @@ pub(crate) fn trouble(files: &[OutboxStatus], freshness_ms: i64) -> Vec<String> 
     reasons(files, freshness_ms, |finding| Some(finding.to_string()))
 }
 
-/// The first reason, for the log. It has no cause, because a destination's error may quote a payload.
+/// The first reason, for the log.
 pub(crate) fn loggable_reason(files: &[OutboxStatus], freshness_ms: i64) -> Option<String> {
-    let summary = |finding: &HealthFinding| (finding.severity == Severity::Error).then(|| finding.summary.clone());
-    reasons(files, freshness_ms, summary).into_iter().next()
+    reasons(files, freshness_ms, summary_of_error).into_iter().next()
+}
+
+/// It has no cause, because a destination's error may quote a payload.
+fn summary_of_error(finding: &HealthFinding) -> Option<String> {
+    (finding.severity == Severity::Error).then(|| finding.summary.clone())
 }
 
 fn reasons(files: &[OutboxStatus], freshness_ms: i64, show: impl Fn(&HealthFinding) -> Option<String>) -> Vec<String> {

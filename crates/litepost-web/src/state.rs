@@ -23,11 +23,11 @@ use litepost_store::status::{DestinationStatus, FileStatus, ProcessLivenessCache
 use litepost_store::{Snapshot, Store, StoreError};
 use serde::Serialize;
 
-use crate::auth::AccessToken;
 use crate::config_view::ConfigView;
 use crate::error::ApiError;
 use crate::metrics::MetricsRecorder;
 use crate::readings::OutboxReading;
+use crate::token::AccessToken;
 
 /// One outbox file.
 #[derive(Clone, Debug)]

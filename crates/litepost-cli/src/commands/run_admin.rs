@@ -3,20 +3,23 @@
 //! Called before delivery starts, so that an address that cannot be had is told at once. Invariants: a flag goes before
 //! `[admin]` of the configuration; a listener that ends later is logged and stops no delivery.
 
+mod token;
+
 use std::collections::HashMap;
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
-use litepost_relay::config::{Config, parse_duration};
+use litepost_relay::config::{AdminAuth, Config, parse_duration};
 use litepost_relay::relay::{RelayConfig, SourceConfig};
 use litepost_store::health::DEFAULT_FRESHNESS_MS;
-use litepost_web::{AccessToken, AdminListener, ConfigView, Heartbeat, MetricsRecorder, ServedOutbox, WebError};
+use litepost_web::{AdminListener, ConfigView, Heartbeat, MetricsRecorder, ServedOutbox, WebError};
 use opentelemetry::metrics::Meter;
 use tokio::task::JoinHandle;
 
+use self::token::GeneratedToken;
 use crate::failure::CommandError;
 
 /// Where operators look.
@@ -133,9 +136,13 @@ async fn listen(
     shown: ConfigView,
     recorder: MetricsRecorder,
 ) -> Result<JoinHandle<()>, CommandError> {
+    let configured_token = token::configured(asked.token_file.as_deref(), config)?;
+    let needs_token = token::auth(config)? == AdminAuth::Token && configured_token.is_none();
+    let generated_token = (needs_token && address.ip().is_loopback()).then(GeneratedToken::load);
+
     let admin = litepost_web::AdminState {
         shown,
-        token: token(asked.token_file.as_deref(), config)?,
+        token: generated_token.as_ref().map(GeneratedToken::to_access_token).transpose()?.or(configured_token),
         freshness_ms: asked.freshness_ms(config),
         version: env!("CARGO_PKG_VERSION").to_owned(),
         recorder,
@@ -148,6 +155,10 @@ async fn listen(
         listener = listener.max_failed_logins(count);
     }
     tracing::info!(address = %listener.address(), "the dashboard is at http://{}", listener.address());
+    if let Some(token) = generated_token {
+        token.announce(listener.address());
+    }
+
     Ok(tokio::spawn(async move {
         if let Err(error) = listener.serve(std::future::pending()).await {
             tracing::error!(%error, "the dashboard failed; delivery continues");
@@ -164,21 +175,6 @@ pub(crate) fn sources(relay: &RelayConfig, config: &Config) -> Vec<ServedOutbox>
         ServedOutbox { freshness_ms: own.collect(), ..ServedOutbox::of(source) }
     };
     relay.sources.iter().map(source).collect()
-}
-
-fn token(file: Option<&Path>, config: &Config) -> Result<Option<AccessToken>, CommandError> {
-    let text = if let Some(path) = file {
-        Some(crate::secret_file::read(path).map_err(|error| {
-            CommandError::user(format!("{}: {error}", path.display()), "name a file that holds the token")
-        })?)
-    } else {
-        let given = std::env::var("LITEPOST_ADMIN_TOKEN").ok().filter(|text| !text.is_empty());
-        given.or_else(|| config.admin.token.as_ref().map(|token| token.expose().to_owned()))
-    };
-    text.map(|text| {
-        AccessToken::new(&text).map_err(|why| CommandError::user(why, "generate one with `openssl rand -hex 32`"))
-    })
-    .transpose()
 }
 
 impl From<WebError> for CommandError {

@@ -224,3 +224,11 @@ pub(crate) fn mount_of(path: &Path) -> Option<MountedFileSystem> {
         at: decode_c_string(&stats.f_mntonname).into(),
     })
 }
+
+/// Whether only the file's owner has access to it.
+pub(crate) fn is_private(path: &Path) -> bool {
+    use std::os::unix::fs::PermissionsExt as _;
+
+    const GROUP_AND_OTHERS: u32 = 0o077;
+    path.metadata().is_ok_and(|metadata| metadata.permissions().mode() & GROUP_AND_OTHERS == 0)
+}

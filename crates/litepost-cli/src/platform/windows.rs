@@ -176,3 +176,8 @@ pub(crate) fn raise_descriptor_limit(_: Option<u64>) {}
 
 /// Does nothing: Windows cannot remove a file that SQLite has open.
 pub(crate) fn clean_up_on_stop_signal(_clean_up: fn()) {}
+
+/// A file in the user's profile inherits permissions that admit no other user.
+pub(crate) fn is_private(_path: &std::path::Path) -> bool {
+    true
+}

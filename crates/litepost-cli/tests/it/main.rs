@@ -5,6 +5,8 @@
 mod admin;
 mod admin_config;
 mod admin_scope;
+#[cfg(unix)]
+mod admin_token;
 mod aside;
 mod backup;
 mod by_type;

@@ -9,6 +9,7 @@ use super::keys::{AdminKeys, AdminLimitKeys, ConfiguredValue, HeartbeatKeys};
 use super::problem::ConfigProblem;
 use super::reader::TomlEntry;
 use super::spec;
+use super::words::AdminAuth;
 
 /// The settings of `[admin]`.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -18,6 +19,8 @@ pub struct AdminConfig {
     pub listen: Option<SocketAddr>,
     /// What every request must carry.
     pub token: Option<AdminToken>,
+    /// What is required without that token.
+    pub auth: AdminAuth,
     /// How long an event may be pending before `/ready` fails, in milliseconds.
     pub freshness_ms: Option<i64>,
     /// The largest request body.
@@ -59,6 +62,7 @@ pub(crate) fn read(entry: &TomlEntry, problems: &mut Vec<ConfigProblem>) -> Admi
     let admin = AdminConfig {
         listen: keys.listen.as_ref().map(|given| given.value.0),
         token: keys.token.as_ref().map(|given| given.value.clone()),
+        auth: keys.auth.as_ref().map_or_default(|given| given.value),
         freshness_ms: keys.freshness.as_ref().map(|given| given.value.0),
         max_request_bytes: limits
             .max_request_bytes
@@ -86,7 +90,7 @@ pub(crate) fn read(entry: &TomlEntry, problems: &mut Vec<ConfigProblem>) -> Admi
             let hint = "add token = \"${LITEPOST_ADMIN_TOKEN}\" to [admin], or listen on 127.0.0.1";
             problems.push(ConfigProblem::error(key, message).at(span.clone()).label("needs a token").hint(hint));
         }
-        None if admin.heartbeat_url.is_none() => problems.push(
+        None if admin.heartbeat_url.is_none() && keys.auth.is_none() => problems.push(
             ConfigProblem::warning(
                 PATH,
                 "[admin] has no listen address; the admin server starts only if `--admin` is given",

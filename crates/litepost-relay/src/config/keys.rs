@@ -15,7 +15,7 @@ use super::values::{
     BackoffFactor, BoundedCount, ByteSize, BytesOrNever, CountOrNever, DurationMs, HeaderPatterns, InjectOutboxSeq,
     RetentionPeriod, TimeOrNever, TopicPatterns, ValueKind,
 };
-use super::words::{Dedupe, StartSetting};
+use super::words::{AdminAuth, Dedupe, StartSetting};
 
 /// A value with its key and its position in the file.
 #[derive(Clone, Debug, PartialEq)]
@@ -201,8 +201,12 @@ keys! {
         listen: ListenAddress,
         /// Token that requests must present. Also accepts `"file:PATH"`, `"cmd:COMMAND"` or `"credential:NAME"`.
         /// `--admin-token-file` and `LITEPOST_ADMIN_TOKEN` override this key.
-        #[default = "none (any local user has access)"]
+        #[default = "[generated](../operate/dashboard.md#the-token)"]
         token: AdminToken,
+        /// With `"none"`, the relay generates no token, so any local user has access unless `token` is set.
+        /// `LITEPOST_ADMIN_AUTH` overrides this key.
+        #[default = "\"token\""]
+        auth: AdminAuth,
         /// Maximum time an event may be pending before `/ready` fails, for destinations that do not set `freshness`.
         /// `--freshness` overrides this key.
         #[default = "\"5m\""]
@@ -275,7 +279,8 @@ keys! {
 keys! {
     /// The keys of `[app.NAME.sink.S]` that are not shared with other levels.
     pub struct SinkKeys / SinkOptions {
-        /// Topics to deliver: exact names, or patterns in which `*` matches any characters.
+        /// Topics to deliver: exact names, or patterns in which `*` matches any characters. A webhook or a broker requires
+        /// this key if its app has a `db` section that executes statements.
         #[default = "[\"*\"]"]
         topics: TopicPatterns,
         /// Delivers only events that have all of these headers with matching values. In a pattern, `*` matches any

@@ -76,7 +76,7 @@ pub use resolve::{App, AppOutbox, ConfiguredTable, Destination};
 pub use schema::json_schema;
 pub use values::{InjectOutboxSeq, parse_duration};
 pub use variables::VariableSources;
-pub use words::{Dedupe, StartSetting};
+pub use words::{AdminAuth, Dedupe, StartSetting};
 
 #[cfg(test)]
 mod inheritance;

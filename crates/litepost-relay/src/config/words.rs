@@ -49,6 +49,18 @@ macro_rules! words {
     };
 }
 
+/// What the admin listener requires if no token is configured.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum AdminAuth {
+    /// A token that the relay generates.
+    #[default]
+    Token,
+    /// Nothing.
+    None,
+}
+
+words!(AdminAuth, [("token", AdminAuth::Token), ("none", AdminAuth::None)]);
+
 /// How a SQL target recognises what it has applied already.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Dedupe {

@@ -38,7 +38,9 @@ impl Project {
     #[allow(clippy::new_without_default, reason = "a new folder is no default")]
     pub fn new() -> Self {
         let close_idle = std::env::vars_os().filter(|(name, _)| name == "LITEPOST_CLOSE_IDLE");
-        Self { folder: tempfile::tempdir().unwrap(), variables: close_idle.collect(), secret: None }
+        // A test of the generated token sets this variable to an empty value.
+        let no_token = ("LITEPOST_ADMIN_AUTH".into(), "none".into());
+        Self { folder: tempfile::tempdir().unwrap(), variables: close_idle.chain([no_token]).collect(), secret: None }
     }
 
     /// A folder whose `litepost.toml` is `config`.

@@ -146,16 +146,23 @@ impl Relay {
     /// The status and body of its response to a request with a JSON body.
     #[track_caller]
     pub fn request(&mut self, method: &str, path: &str, json: &str) -> (u16, String) {
-        let address = self.address();
-        let mut socket = TcpStream::connect(&address).unwrap();
-        let headers = format!("Host: {address}\r\nContent-Type: application/json\r\nContent-Length: {}", json.len());
+        let host = format!("Host: {}", self.address());
+        let (status, _, body) = self.exchange(method, path, &host, json);
+        (status, body)
+    }
+
+    /// As [`Relay::request`], with these header lines, which include `Host`. Also returns the response's headers.
+    #[track_caller]
+    pub fn exchange(&mut self, method: &str, path: &str, headers: &str, json: &str) -> (u16, String, String) {
+        let mut socket = TcpStream::connect(self.address()).unwrap();
+        let headers = format!("{headers}\r\nContent-Type: application/json\r\nContent-Length: {}", json.len());
         write!(socket, "{method} {path} HTTP/1.0\r\n{headers}\r\n\r\n{json}").unwrap();
 
         let mut response = String::new();
         socket.read_to_string(&mut response).unwrap();
         self.assert_no_secret(&response);
         let (head, body) = response.split_once("\r\n\r\n").unwrap();
-        (head.split(' ').nth(1).unwrap().parse().unwrap(), body.to_owned())
+        (head.split(' ').nth(1).unwrap().parse().unwrap(), head.to_owned(), body.to_owned())
     }
 }
 
