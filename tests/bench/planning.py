@@ -29,6 +29,7 @@ type = "file"
 connection.path = "events.jsonl"
 [app.shop.sink.webhook]
 type = "webhook"
+topics = ["*"]
 connection = {{ url = "http://127.0.0.1:{hook}/", allow_private_addresses = true }}
 [app.shop.sink.handler]
 type = "handler"

@@ -131,7 +131,7 @@ impl TortureInstallation {
         if let Some(port) = self.webhook {
             let _ = write!(
                 text,
-                "[app.torture.sink.webhook]\ntype = 'http'\nlanes = 2\nconcurrency = 2\ntimeout = '{}ms'\n\
+                "[app.torture.sink.webhook]\ntype = 'http'\ntopics = ['*']\nlanes = 2\nconcurrency = 2\ntimeout = '{}ms'\n\
                  connection = {{ url = 'http://127.0.0.1:{port}/', allow_private_addresses = true, timeout_ms = {PATIENCE_MS} }}\n",
                 PATIENCE_MS * 3
             );

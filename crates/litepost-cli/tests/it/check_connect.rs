@@ -33,7 +33,8 @@ fn what_a_relay_would_do_is_told_and_nothing_is_changed() {
          [app.shop.db.numbered]\ntype = 'sqlite'\ntables = ['stock']\ndedupe = 'outbox_seq'\nconnection = { path = 'copy.db' }\n\
          [app.shop.db.nowhere]\ntype = 'sqlite'\ntables = ['stock']\nconnection = { path = 'nowhere.db' }\n\
          [app.shop.sink.audit]\ntype = 'file'\nconnection = { path = 'events.jsonl', sync = false }\n\
-         [app.shop.sink.hook]\ntype = 'http'\nconnection = { url = 'http://127.0.0.1:1/', allow_private_addresses = true }\n",
+         [app.shop.sink.hook]\ntype = 'http'\ntopics = ['*']\n\
+         connection = { url = 'http://127.0.0.1:1/', allow_private_addresses = true }\n",
     );
     place.good(&["migrate", "--database", "shop.db"]);
     Connection::open(place.path("copy.db")).unwrap().execute_batch("CREATE TABLE stock (id INTEGER)").unwrap();
@@ -154,7 +155,7 @@ mod system {
         let config = |create: bool| {
             let text = format!(
                 "[app.shop]\ndatabase = 'shop.db'\n[app.shop.db.copy]\ntype = 'postgres'\ntables = ['Stock', 'gone']\n\
-             connection = {{ url = '{}' }}\n[app.shop.sink.bus]\ntype = 'nats'\n\
+             connection = {{ url = '{}' }}\n[app.shop.sink.bus]\ntype = 'nats'\ntopics = ['*']\n\
              connection = {{ url = '{}', stream = 'shop', subject = 'shop.{{topic}}', create_stream = {create} }}\n",
                 postgres.url(),
                 nats.url()

@@ -74,8 +74,27 @@ pub(crate) fn target(app: &AppSpec, target: &TargetSpec, problems: &mut Vec<Conf
             nobody(target, given.span.clone(), "topics", problems);
         }
     }
+    require_topics_beside_statements(app, target, problems);
     if app.keys.database.is_some() {
         levels_of_a_database(app, target, problems);
+    }
+}
+
+/// Without `topics`, a webhook or a broker would get the statements of the app's tables, with their values.
+fn require_topics_beside_statements(app: &AppSpec, target: &TargetSpec, problems: &mut Vec<ConfigProblem>) {
+    const REMOTE_TYPES: [&str; 9] = ["http", "kafka", "mqtt", "nats", "rabbitmq", "redis", "sns", "sqs", "webhook"];
+
+    let is_remote = target.kind.as_ref().is_some_and(|kind| REMOTE_TYPES.contains(&&*kind.value));
+    if !is_remote || target.statements || target.broken || target.keys.topics.is_some() {
+        return;
+    }
+
+    if let Some(database) = app.targets.iter().find(|other| other.takes_statements() && other.replica.is_none()) {
+        let message =
+            format!("{} has no topics, so it would also get the SQL statements for {}", target.path, database.path);
+        problems.push(ConfigProblem::error(&target.path, message).at(target.span.clone()).label("needs topics").hint(
+            "list the topics of its events in `topics`, and no table; to send it the statements too, write topics = [\"*\"]",
+        ));
     }
 }
 

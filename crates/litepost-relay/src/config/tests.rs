@@ -356,7 +356,7 @@ fn no_debug_and_no_panic_shows_a_secret() {
     const SECRET: &str = "zq7Xplanted9Wk";
     let text = SHOP.replace(
         "type = \"file\"\ntopics = [\"orders\", \"payments.*\"]\n[app.shop.sink.audit.connection]\npath = \"events.jsonl\"",
-        "type = \"http\"\n[app.shop.sink.audit.connection]\nallow_private_addresses = true\n\
+        "type = \"http\"\ntopics = [\"orders\"]\n[app.shop.sink.audit.connection]\nallow_private_addresses = true\n\
          url = \"http://u:${PASS}@127.0.0.1/zq7Xplanted9Wk\"\nheaders = { a = \"zq7Xplanted9Wk\" }",
     ) + "\n[admin]\nlisten = \"127.0.0.1:1\"\ntoken = \"${PASS}zq7Xplanted9Wk\"\n";
     let good = try_load(&text, &[("PASS", SECRET)]).unwrap();
