@@ -3,14 +3,12 @@
 //! A destination's type makes them, its factory carries them, and the configuration shows them. Invariant: their text holds no
 //! value of a setting, which may be a secret.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use litepost_core::Unavailable;
 
-use crate::inspect::InspectionFinding;
 use crate::sink::{Sink, SinkCapabilities, SinkContext, SinkFactory};
 
 /// A setting that does not have the effect that its author expects.
@@ -27,10 +25,6 @@ pub struct ConnectionWarning {
     pub needed_timeout: Option<Duration>,
     /// Whether it is no mere advice.
     pub fails_strict_check: bool,
-    /// Whether the settings alone show that the connection is in clear text.
-    is_clear_text: bool,
-    /// The certificates and keys that a connection in clear text leaves unread.
-    files: Vec<PathBuf>,
 }
 
 impl ConnectionWarning {
@@ -42,45 +36,13 @@ impl ConnectionWarning {
             hint: hint.into(),
             needed_timeout: None,
             fails_strict_check: false,
-            is_clear_text: false,
-            files: Vec::new(),
         }
-    }
-
-    /// Notes that the connection is certainly in clear text, although this setting suggests TLS.
-    #[must_use]
-    pub fn in_clear_text(self) -> Self {
-        Self { is_clear_text: true, ..self }
     }
 
     /// Makes `check --strict` fail.
     #[must_use]
     pub fn strict(self) -> Self {
         Self { fails_strict_check: true, ..self }
-    }
-
-    /// Adds the certificates and keys that the setting names.
-    #[must_use]
-    pub fn with_files(self, files: impl IntoIterator<Item = PathBuf>) -> Self {
-        Self { files: files.into_iter().collect(), ..self }
-    }
-
-    /// The finding for a connection that has turned out to be in clear text.
-    #[must_use]
-    pub fn clear_text_finding(&self) -> InspectionFinding {
-        InspectionFinding::weaker("the connection is in clear text, although its settings suggest TLS", &self.hint)
-    }
-
-    /// What `check --connect` reports without asking the destination: missing files, and certain clear text.
-    #[must_use]
-    pub fn findings(&self) -> Vec<InspectionFinding> {
-        let missing_files = self.files.iter().filter(|path| !path.exists()).map(|path| {
-            // A key that was pasted in place of its file's name is not shown.
-            let name = path.display().to_string();
-            let name = if name.contains("-----") { "***" } else { &name };
-            InspectionFinding::weaker(format!("the certificate file {name} does not exist"), "correct its path")
-        });
-        self.is_clear_text.then(|| self.clear_text_finding()).into_iter().chain(missing_files).collect()
     }
 }
 

@@ -46,6 +46,8 @@ struct State {
     /// Whether running out of `left` loses the connections instead of cutting them.
     loses: AtomicBool,
     sent: AtomicU64,
+    /// What clients have sent, once recording has begun.
+    recording: Mutex<Option<Vec<u8>>>,
     cuts: AtomicU64,
 }
 
@@ -72,6 +74,7 @@ impl Proxy {
             lost_connections: AtomicU64::new(0),
             loses: AtomicBool::new(false),
             sent: AtomicU64::new(0),
+            recording: Mutex::default(),
             cuts: AtomicU64::new(0),
         });
         let accepting = Arc::clone(&state);
@@ -86,6 +89,19 @@ impl Proxy {
             }
         });
         Self { port, state }
+    }
+
+    /// A proxy that records what clients send.
+    pub fn start_recording(target: u16) -> Self {
+        let proxy = Self::start(target);
+        *proxy.state.recording.lock() = Some(Vec::new());
+        proxy
+    }
+
+    /// Whether the recording contains `text`.
+    pub fn has_seen(&self, text: &str) -> bool {
+        let recording = self.state.recording.lock();
+        recording.iter().flat_map(|bytes| bytes.windows(text.len())).any(|window| window == text.as_bytes())
     }
 
     /// Where clients connect, on 127.0.0.1.
@@ -211,6 +227,9 @@ impl State {
         while let Ok(count @ 1..) = client.read(&mut piece) {
             if self.is_lost(number) {
                 continue;
+            }
+            if let Some(recording) = &mut *self.recording.lock() {
+                recording.extend(&piece[..count]);
             }
             if let Some(micros) = (count as u64 * 1_000_000).checked_div(self.bytes_per_second.load(Ordering::SeqCst)) {
                 let _uplink = self.uplink.lock();

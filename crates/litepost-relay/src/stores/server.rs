@@ -7,8 +7,6 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use litepost::limits::ByteLimit;
-use litepost_engine::inspect::InspectionFinding;
-use litepost_engine::warning::ConnectionWarning;
 use litepost_postgres::{ConnectFn, EnqueueLimit, PostgresStore};
 use litepost_store::StoreError;
 use parking_lot::Mutex;
@@ -76,13 +74,6 @@ impl PostgresOutbox {
     pub fn connect(&self) -> impl Future<Output = Result<Client, String>> + use<> {
         let address = self.url().address;
         async move { address.connect(CONNECT_TIMEOUT).await.map_err(|outage| outage.message) }
-    }
-
-    /// Reports missing certificates, and a connection that is in clear text despite its certificates.
-    pub async fn inspect_tls(&self) -> Vec<InspectionFinding> {
-        let url = self.url();
-        let clear_text = url.address.find_clear_text(CONNECT_TIMEOUT).await;
-        clear_text.into_iter().chain(url.warnings().iter().flat_map(ConnectionWarning::findings)).collect()
     }
 
     /// The outbox's store, which connects on demand through a shared pool.

@@ -6,7 +6,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use litepost_connect::settings::{SinkConfigError, SinkSettings};
-use litepost_engine::inspect::InspectionFinding;
 use litepost_engine::warning::ConnectionWarning;
 use secrecy::{ExposeSecret as _, SecretString};
 
@@ -104,7 +103,7 @@ impl TargetAddress {
             #[cfg(feature = "mysql")]
             TargetDatabase::MySql(server) => server.warnings(),
             TargetDatabase::Libsql(_) => Vec::new(),
-            TargetDatabase::Sqlite(_) => litepost_sql::sqlite::url_warnings(settings, &[]),
+            TargetDatabase::Sqlite(_) => litepost_sql::sqlite::check_url_options(settings, &[])?,
         };
 
         // Sources that share tables use one pool of connections, and a gate that lets one of them run DDL at a time.
@@ -118,16 +117,6 @@ impl TargetAddress {
     /// The settings that do not do what they say.
     pub fn warnings(&self) -> &[ConnectionWarning] {
         &self.warnings
-    }
-
-    /// Reports a connection that is in clear text despite its certificates, where only the server can show that.
-    #[cfg_attr(not(feature = "postgres"), allow(clippy::unused_async, reason = "only PostgreSQL is asked"))]
-    pub(crate) async fn find_clear_text(&self) -> Option<InspectionFinding> {
-        #[cfg(feature = "postgres")]
-        if let Some(server) = self.postgres() {
-            return server.find_clear_text().await;
-        }
-        None
     }
 
     /// `postgres`, `mysql`, `libsql` or `sqlite`.

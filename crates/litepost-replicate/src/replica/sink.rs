@@ -86,8 +86,6 @@ impl SinkFactory for Factory {
                 Err(error) => return Ok(vec![InspectionFinding::broken(error.to_string(), error.hint())]),
             };
 
-            // After the plan, because the role may have only one connection left.
-            let clear_text = self.replication.target().find_clear_text().await;
             let table_findings = plan.tables.iter().map(|table| {
                 let description = format!("a copy of table {}", table.name);
                 if table.copy { InspectionFinding::creates(description) } else { InspectionFinding::found(description) }
@@ -96,7 +94,7 @@ impl SinkFactory for Factory {
             let skipped_findings = plan.skipped.iter().map(|table| {
                 InspectionFinding::weaker(format!("table {} is skipped: {}", table.name, table.reason), "")
             });
-            Ok(table_findings.chain(skipped_findings).chain(clear_text).collect())
+            Ok(table_findings.chain(skipped_findings).collect())
         })
     }
 

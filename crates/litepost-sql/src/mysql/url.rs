@@ -3,17 +3,19 @@
 //! Used by the destination and by `litepost inbox`. Invariants: no message holds a value from the URL; an unknown
 //! option or value is an error, so a mistyped `ssl-mode` never weakens a connection.
 
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, Once};
 
 use litepost_connect::hidden::Redacted;
 use litepost_connect::one_line;
 use litepost_engine::warning::ConnectionWarning;
-use mysql_async::{ClientIdentity, Conn, DriverError, Error, Opts, OptsBuilder, SslOpts, UrlError};
+use mysql_async::{ClientIdentity, Conn, DriverError, Error, IoError, Opts, OptsBuilder, SslOpts, UrlError};
 use reqwest::Url;
 
 /// Options of other clients that change nothing here, in lower case without `-` and `_`. The connection always uses
 /// utf8mb4, and the server converts to each column's character set.
-const IGNORED_OPTIONS: [&str; 20] = [
+const IGNORED_OPTIONS: [&str; 19] = [
     "charset",
     "characterencoding",
     "encoding",
@@ -26,7 +28,6 @@ const IGNORED_OPTIONS: [&str; 20] = [
     "timezone",
     "servertimezone",
     "allowpublickeyretrieval",
-    "enabledtlsprotocols",
     "interpolateparams",
     "connectionlimit",
     "connecttimeout",
@@ -53,6 +54,7 @@ pub struct MySqlUrl {
     tls: TlsOptions,
     /// The names of the URL's options.
     option_names: Vec<String>,
+    clear_text_warning: Arc<Once>,
 }
 
 /// The URL's TLS options, apart from the driver's own (`require_ssl`).
@@ -99,6 +101,12 @@ impl MySqlUrl {
                 "sslkey" => tls.key = Some(directory.join(value)),
                 "user" => user = Some(value),
                 "password" => password = Some(value),
+                "enabledtlsprotocols" if value.contains("TLSv1.2") && value.contains("TLSv1.3") => {}
+                "enabledtlsprotocols" => {
+                    return Err(format!(
+                        "has the option `{name}`, but the relay speaks TLS 1.2 and 1.3; list both, or remove it"
+                    ));
+                }
                 key if IGNORED_OPTIONS.contains(&key) => {}
                 // `require_ssl` is the driver's; `requireSSL` is JDBC's.
                 key if name != "require_ssl" && is_tls_mode_option(key) => {
@@ -129,7 +137,9 @@ impl MySqlUrl {
 
         // A forwarded port may lead to another server than the socket file of the same name.
         let opts = OptsBuilder::from_opts(opts).user(user).pass(password).prefer_socket(false);
-        Ok(Self { opts: Redacted::new(opts.into()), tls, option_names })
+        let url =
+            Self { opts: Redacted::new(opts.into()), tls, option_names, clear_text_warning: Arc::new(Once::new()) };
+        url.refuse_unused_tls_options().map(|()| url)
     }
 
     /// Whether `url` begins with a scheme of MySQL: `mysql`, `mariadb`, `mysql2`, `mysql+DRIVER`, or one behind `jdbc:`.
@@ -155,10 +165,10 @@ impl MySqlUrl {
 
         self.tls.mode = self.tls.mode.filter(|mode| *mode == TlsMode::VerifyCa).or(Some(TlsMode::VerifyIdentity));
         self.tls.ca = ca.or(self.tls.ca);
-        Ok(self)
+        self.refuse_unused_tls_options().map(|()| self)
     }
 
-    /// The mode in effect; `None` leaves TLS to the driver's own options. As in MySQL's client, a CA is always used.
+    /// The mode in effect; `None` if only the driver's own options ask for TLS, or none does. As in MySQL's client, a CA is always used.
     fn effective_tls_mode(&self) -> Option<TlsMode> {
         let TlsOptions { mode, ca, cert, .. } = &self.tls;
         // Beside a mode or a CA, the driver's own `require_ssl` counts as full verification.
@@ -171,41 +181,80 @@ impl MySqlUrl {
         driver_mode.max(requested_mode)
     }
 
-    /// The options about TLS or a timeout that are accepted and have no effect.
-    pub(super) fn warnings(&self) -> Vec<ConnectionWarning> {
+    /// Fails if the URL has a TLS option or a certificate that would have no effect.
+    fn refuse_unused_tls_options(&self) -> Result<(), String> {
         let mode = self.effective_tls_mode();
+        if mode == Some(TlsMode::Disabled) && (self.tls.ca.is_some() || self.tls.cert.is_some()) {
+            return Err(
+                "disables TLS, but has a certificate; write ssl-mode=VERIFY_IDENTITY, or remove the certificate".into(),
+            );
+        }
+
+        // The driver reads these only for its own `require_ssl`.
         let is_driver_tls = mode.is_none() && self.opts().ssl_opts().is_some();
+        let is_driver_option =
+            |name: &&String| matches!(plain_name(name).as_str(), "verifyca" | "verifyidentity" | "builtinroots");
+        match self.option_names.iter().find(is_driver_option) {
+            Some(name) if !is_driver_tls => {
+                Err(format!("has the option `{name}`, which is not supported here; choose the checks with ssl-mode"))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// The timeouts that are accepted and have no effect.
+    pub(super) fn warnings(&self) -> Vec<ConnectionWarning> {
         let option_warning = |name: &String| {
             let hint = match plain_name(name).as_str() {
                 "connecttimeout" | "timeout" => "set connection.connect_timeout_ms",
                 "sockettimeout" => "set connection.batch_timeout_ms",
-                "enabledtlsprotocols" => "remove it; the relay speaks TLS 1.2 and 1.3",
-                // The driver reads these only for its own `require_ssl`.
-                "verifyca" | "verifyidentity" | "builtinroots" if !is_driver_tls => "choose the checks with ssl-mode",
                 _ => return None,
             };
             Some(ConnectionWarning::new("url", format!("has the option `{name}`, which is ignored"), hint))
         };
-        let mut warnings: Vec<_> = self.option_names.iter().filter_map(option_warning).collect();
+        self.option_names.iter().filter_map(option_warning).collect()
+    }
 
-        let files: Vec<PathBuf> =
-            [&self.tls.ca, &self.tls.cert, &self.tls.key].into_iter().flatten().cloned().collect();
-        if mode == Some(TlsMode::Disabled) && !files.is_empty() {
-            let predicate = "has a certificate, but disables TLS: the connection is in clear text";
-            let warning = ConnectionWarning::new("url", predicate, "set ssl-mode=VERIFY_IDENTITY in the URL");
-            warnings.push(warning.in_clear_text().with_files(files));
+    async fn connect_with(&self, ssl: Option<SslOpts>) -> Result<Conn, Error> {
+        Conn::new(OptsBuilder::from_opts(self.opts().clone()).ssl_opts(ssl)).await
+    }
+
+    /// Uses TLS if the server offers it and the handshake succeeds, and otherwise clear text.
+    async fn connect_with_offered_tls(&self) -> Result<Conn, Error> {
+        let ssl = SslOpts::default().with_danger_accept_invalid_certs(true);
+        let mut result = self.connect_with(Some(ssl.clone())).await;
+
+        // One dropped connection must not turn TLS off for the next one.
+        if result.as_ref().is_err_and(may_be_failed_handshake) {
+            result = self.connect_with(Some(ssl)).await;
         }
-        warnings
+        match result {
+            Err(Error::Driver(DriverError::NoClientSslFlagFromServer)) => self.connect_with(None).await,
+            Err(error) if may_be_failed_handshake(&error) => {
+                let connection = self.connect_with(None).await?;
+                self.clear_text_warning.call_once(|| {
+                    tracing::warn!(
+                        error = litepost_connect::tls::explained(&one_line(&error)),
+                        "the MySQL server's TLS cannot be used, so the connection is in clear text; \
+                         repair it, or set ssl-mode=DISABLED"
+                    );
+                });
+                Ok(connection)
+            }
+            result => result,
+        }
     }
 
     /// Connects.
     pub async fn connect(&self) -> Result<Conn, Error> {
         litepost_connect::tls::ensure_provider();
-        let connect_with_ssl =
-            |ssl: Option<SslOpts>| Conn::new(OptsBuilder::from_opts(self.opts().clone()).ssl_opts(ssl));
         let mode = match self.effective_tls_mode() {
-            None => return Conn::new(self.opts().clone()).await,
-            Some(TlsMode::Disabled) => return connect_with_ssl(None).await,
+            // Nothing that is sent over a Unix socket leaves the machine.
+            None if self.opts().ssl_opts().is_some() || self.opts().socket().is_some() => {
+                return Conn::new(self.opts().clone()).await;
+            }
+            None => return self.connect_with_offered_tls().await,
+            Some(TlsMode::Disabled) => return self.connect_with(None).await,
             Some(mode) => mode,
         };
 
@@ -218,18 +267,31 @@ impl MySqlUrl {
             ssl = ssl.with_client_identity(Some(identity));
         }
 
-        match connect_with_ssl(Some(ssl.clone())).await {
+        match self.connect_with(Some(ssl.clone())).await {
             Err(Error::Driver(DriverError::NoClientSslFlagFromServer)) if mode == TlsMode::Preferred => {
-                connect_with_ssl(None).await
+                self.connect_with(None).await
             }
             // `VERIFY_CA` ignores the host name, but the driver's switch for that does not recognise the error of
             // current rustls. So retry with the name that the certificate presents. The chain is checked again.
             Err(error) if mode == TlsMode::VerifyCa => match presented_name(&one_line(&error)) {
-                Some(name) => connect_with_ssl(Some(ssl.with_danger_tls_hostname_override(Some(name)))).await,
+                Some(name) => self.connect_with(Some(ssl.with_danger_tls_hostname_override(Some(name)))).await,
                 None => Err(error),
             },
             result => result,
         }
+    }
+}
+
+/// Whether the server was reached, and the connection then failed below the MySQL protocol. A server with an unusable
+/// certificate or an old TLS version causes that.
+fn may_be_failed_handshake(error: &Error) -> bool {
+    match error {
+        Error::Io(IoError::Io(error)) => matches!(
+            error.kind(),
+            ErrorKind::InvalidData | ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset | ErrorKind::BrokenPipe
+        ),
+        Error::Io(IoError::Tls(_)) => true,
+        _ => false,
     }
 }
 
@@ -293,7 +355,7 @@ mod tests {
             ("mysql://u:p@h/d", None),
             ("mysql://u:p@h/d?require_ssl=true&verify_identity=false", None),
             ("mysql://u:p@h/d?reconnect=true&charset=utf8mb4", None),
-            ("mariadb://u:p@h/d?ssl-mode=DISABLED&ssl-ca=ca.pem", Some(TlsMode::Disabled)),
+            ("mariadb://u:p@h/d?ssl-mode=DISABLED", Some(TlsMode::Disabled)),
             ("mysql://u:p@h/d?sslmode=preferred", Some(TlsMode::Preferred)),
             ("mysql://u:p@h:25060/d?ssl-mode=REQUIRED", Some(TlsMode::Required)),
             ("mysql://u:p@h/d?ssl-mode=REQUIRED&ssl-ca=ca.pem", Some(TlsMode::VerifyCa)),
@@ -322,6 +384,9 @@ mod tests {
             ("mysql://u:hunter2@h/d?ssl-mod=hunter2", "`ssl-mod'"),
             ("mysql://u:hunter2@h/d?pool_min=hunter2", "unknown value for pool_min"),
             ("mysql://u:hunter2@h/d?ssl-key=hunter2", "both ssl-cert and ssl-key"),
+            ("mysql://h/d?ssl-mode=DISABLED&ssl-ca=hunter2", "disables TLS"),
+            ("mysql://h/d?verify_identity=true", "`verify_identity`"),
+            ("mysql://h/d?enabledTLSProtocols=TLSv1.3", "list both"),
             ("hunter2://h/d", "must begin with mysql://"),
         ] {
             let error = parse(url).unwrap_err();

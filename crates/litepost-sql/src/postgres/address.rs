@@ -159,7 +159,7 @@ impl PostgresAddress {
         }
 
         let is_direct_tls = config.get_ssl_negotiation() == SslNegotiation::Direct;
-        let address = Self {
+        let mut address = Self {
             servers: take_servers(&mut unread_options)?,
             shuffles_servers: unread_options
                 .take_choice("load_balance_hosts", &[("disable", false), ("random", true)])?
@@ -184,8 +184,32 @@ impl PostgresAddress {
                 Err(format!("unknown or unsupported option `{key}`; remove it"))
             }
             Some(_) => Err("unknown option; percent-encode special characters in the password".to_owned()),
-            None => Ok(address),
+            None => address.apply_certificates().map(|()| address),
         }
+    }
+
+    /// Makes TLS mandatory if the address has a certificate. Fails if an option contradicts that.
+    pub(super) fn apply_certificates(&mut self) -> Result<(), String> {
+        if self.has_only_unix_sockets() {
+            return Ok(());
+        }
+
+        if self.tls.has_files() {
+            if self.tls.is_turned_off {
+                return Err(
+                    "disables TLS, but a certificate is set; write sslmode=require, or remove the certificate".into()
+                );
+            }
+            self.tls.mode = self.tls.mode.max(TlsMode::Require);
+        }
+        if self.tls.accepts_invalid_certificates && self.tls.requires_trusted_certificate() {
+            return Err("has sslaccept=accept_invalid_certs, but sslmode or a root certificate demands a valid one; remove one of them".into());
+        }
+        Ok(())
+    }
+
+    pub(super) fn has_only_unix_sockets(&self) -> bool {
+        self.servers.iter().all(HostEntry::is_unix_socket)
     }
 }
 
@@ -280,6 +304,8 @@ fn take_tls_options(
 ) -> Result<TlsOptions, String> {
     // Prisma's option. `strict` counts as a mode, so the stricter one applies.
     let is_strict = unread_options.take_choice("sslaccept", &[("strict", true), ("accept_invalid_certs", false)])?;
+    let is_switched_off = !unread_options.values.contains_key("sslmode")
+        && unread_options.values.get("ssl").is_some_and(|value| matches!(&value[..], b"false" | b"0"));
     let mode = take_tls_mode(unread_options)?.max((is_strict == Some(true)).then_some(TlsMode::VerifyFull));
     let root_cert = unread_options.take_text("sslrootcert")?;
     let uses_system_roots = root_cert.as_deref() == Some("system");
@@ -303,6 +329,7 @@ fn take_tls_options(
     let is_tls13_by_version = [("TLSv1", false), ("TLSv1.1", false), ("TLSv1.2", false), ("TLSv1.3", true)];
     Ok(TlsOptions {
         mode,
+        is_turned_off: mode == TlsMode::Disable || (is_switched_off && mode < TlsMode::Require),
         root_cert: root_cert.filter(|_| !uses_system_roots).map(|name| directory.join(name)),
         configured_root_cert: None,
         uses_system_roots,
@@ -333,6 +360,8 @@ mod tests {
             ("sslrootcert=system&sslnegotiation=direct", TlsMode::VerifyFull),
             ("sslmode=require&sslaccept=strict&sslcert=ca.pem", TlsMode::VerifyFull),
             ("sslaccept=accept_invalid_certs", TlsMode::Prefer),
+            ("sslrootcert=ca.pem", TlsMode::Require),
+            ("sslmode=allow&sslcert=client.pem", TlsMode::Require),
             ("ssl=true&gssencmode=disable&keepalives_count=3&connect_timeout=15", TlsMode::Require),
         ] {
             let address = parse(&format!("postgresql://postgres.ref:secret@db.example:6543/postgres?{query}")).unwrap();
@@ -369,6 +398,9 @@ mod tests {
             ("sslpassword=hunter2", "sslpassword"),
             ("gssencmode=require", "gssencmode"),
             ("sslrootcert=system&sslmode=require", "verify-full"),
+            ("sslmode=disable&sslrootcert=hunter2", "disables TLS"),
+            ("ssl=false&sslcert=hunter2", "disables TLS"),
+            ("sslaccept=accept_invalid_certs&sslrootcert=hunter2", "remove one of them"),
             ("port=1,2", "different numbers"),
             ("host=", "has no host"),
         ] {

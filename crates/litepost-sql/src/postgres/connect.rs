@@ -25,7 +25,6 @@ pub struct OpenConnection {
     pub client: Client,
     /// Whether TLS is used with a certificate that could not be verified.
     pub(super) is_untrusted: bool,
-    pub(super) is_encrypted: bool,
     /// The settings of `options` that each transaction must apply.
     pub settings: Vec<(String, String)>,
 }
@@ -118,26 +117,24 @@ impl PostgresAddress {
             }
             result => result,
         };
-        let (client, ssl_mode) = login_result.map_err(|error| connection_outage(&error))?;
+        let client = login_result.map_err(|error| connection_outage(&error))?;
 
         let excluded_role = self.query_excluded_role(&client).await.map_err(|error| connection_outage(&error))?;
         let settings =
             self.query_transaction_settings(&client, with_options).await.map_err(|error| connection_outage(&error))?;
 
-        // A handshake may have been followed by a second login without TLS.
-        let is_encrypted = ssl_mode != SslMode::Disable && record.has_certificate.load(Ordering::Relaxed);
         let is_untrusted = record.is_untrusted.load(Ordering::Relaxed);
-        Ok((OpenConnection { client, is_untrusted, is_encrypted, settings }, excluded_role))
+        Ok((OpenConnection { client, is_untrusted, settings }, excluded_role))
     }
 
-    /// Tries the transports of `sslmode` in libpq's order. Also returns the driver's mode that has succeeded.
+    /// Tries the transports of `sslmode` in libpq's order.
     async fn log_in(
         &self,
         server: &HostEntry,
         tls_options: &TlsOptions,
         tls: &MakeRustlsConnect,
         with_options: bool,
-    ) -> Result<(Client, SslMode), Error> {
+    ) -> Result<Client, Error> {
         let mut config = self.config.clone();
         config.host(&server.host).port(server.port);
         if let Some(address) = server.address {
@@ -151,9 +148,7 @@ impl PostgresAddress {
             _ if server.is_unix_socket() => (SslMode::Disable, None),
             TlsMode::Disable => (SslMode::Disable, None),
             TlsMode::Allow => (SslMode::Disable, Some(SslMode::Require)),
-            TlsMode::Prefer => {
-                (SslMode::Prefer, (!tls_options.requires_trusted_certificate()).then_some(SslMode::Disable))
-            }
+            TlsMode::Prefer => (SslMode::Prefer, Some(SslMode::Disable)),
             TlsMode::Require | TlsMode::VerifyCa | TlsMode::VerifyFull => (SslMode::Require, None),
         };
 
@@ -170,7 +165,7 @@ impl PostgresAddress {
 
         // Ends when the client is dropped or the connection breaks; the client's own calls report the error.
         tokio::spawn(connection);
-        Ok((client, config.get_ssl_mode()))
+        Ok(client)
     }
 
     /// Describes the server's role if `target_session_attrs` excludes it; `None` if the server is acceptable.

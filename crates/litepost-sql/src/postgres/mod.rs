@@ -37,8 +37,8 @@ pub struct Connection {
     /// The server's certificate is verified with `sslmode=verify-ca` or `verify-full`, or when a root certificate is
     /// set.
     url: SecretUrl,
-    /// PEM file of CA certificates to trust instead of the system's. Overrides `sslrootcert`. The host name is verified
-    /// unless `sslmode=verify-ca`.
+    /// PEM file of CA certificates to trust instead of the system's. Requires TLS, and overrides `sslrootcert`. The
+    /// host name is verified unless `sslmode=verify-ca`.
     #[serde(default)]
     tls_root_cert: Option<PathBuf>,
     /// Connection timeout in milliseconds, which several hosts share. If it is unset, a single host gets the URL's
@@ -76,6 +76,7 @@ impl Database {
             .map_err(|message| SinkConfigError::new("connection.url", message))?;
         address.tls.configured_root_cert =
             settings::file(settings, connection.tls_root_cert.as_deref(), "tls_root_cert")?;
+        address.apply_certificates().map_err(|message| SinkConfigError::new("connection.url", message))?;
 
         let mut limits = TimeLimits::from_ms(connection.connect_timeout_ms, connection.batch_timeout_ms)?;
         // Several hosts keep their shares, or a silent first one would use up the destination's `timeout`.
@@ -106,11 +107,6 @@ impl Database {
             warnings.push(warning);
         }
         warnings
-    }
-
-    /// See [`PostgresAddress::find_clear_text`].
-    pub async fn find_clear_text(&self) -> Option<InspectionFinding> {
-        self.address.find_clear_text(self.limits.connect).await
     }
 
     /// Connects in order to write. The first connection with an untrusted certificate logs a warning.

@@ -33,6 +33,8 @@ pub(super) enum TlsMode {
 #[allow(clippy::struct_excessive_bools, reason = "they are independent options")]
 pub(super) struct TlsOptions {
     pub(super) mode: TlsMode,
+    /// `sslmode=disable`, or `ssl=false`, which other clients read in that way.
+    pub(super) is_turned_off: bool,
     /// `sslrootcert`, unless it is `system`.
     pub(super) root_cert: Option<PathBuf>,
     /// `connection.tls_root_cert`. It also requires the host name to match, except with `verify-ca`.
@@ -63,10 +65,11 @@ pub(super) struct HandshakeRecord {
 }
 
 impl TlsOptions {
-    /// The files that the options name, apart from an `sslrootcert` that `tls_root_cert` replaces.
-    pub(super) fn files(&self) -> Vec<PathBuf> {
-        let root_cert = self.configured_root_cert.as_ref().or(self.root_cert.as_ref());
-        root_cert.into_iter().chain(&self.certificate).chain(&self.key).chain(&self.revocation_list).cloned().collect()
+    /// Whether the options name a certificate, a key or a revocation list.
+    pub(super) fn has_files(&self) -> bool {
+        [&self.configured_root_cert, &self.root_cert, &self.certificate, &self.revocation_list]
+            .iter()
+            .any(|path| path.is_some())
     }
 
     /// These options, with `sslcert` as the root certificate if it cannot be the client's and there is no other root.

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 use litepost::location::{PathPattern, database_path};
 use litepost_connect::settings::{self, SinkConfigError, SinkSettings};
-use litepost_connect::url_options::UrlOptions;
+use litepost_connect::url_options::{Replacements, UrlOptions};
 use litepost_engine::warning::ConnectionWarning;
 use serde::Deserialize;
 
@@ -43,12 +43,20 @@ impl Database {
     }
 }
 
-/// A warning for each option of a `path` that is a URL. `replacements` are those of [`UrlOptions`].
-pub fn url_warnings(settings: &SinkSettings, replacements: &[(&[&str], &str)]) -> Vec<ConnectionWarning> {
+/// Checks the options of a `path` that is a URL. See [`UrlOptions`] for `ignored` and the result.
+pub fn check_url_options(
+    settings: &SinkSettings,
+    ignored: Replacements<'_>,
+) -> Result<Vec<ConnectionWarning>, SinkConfigError> {
+    const REFUSED: Replacements<'_> = &[
+        (&["mode=memory", "mode=ro", "immutable", "vfs"], "the relay writes to the file itself; remove it"),
+        (&["key", "hexkey", "password"], "encrypted databases are not supported"),
+    ];
+
     // In a plain path, a `?` is part of the name.
     let is_url = |text: &&str| database_path(text).is_ok_and(|path| path != *text);
     let url = settings.connection.get("path").and_then(|path| path.as_str()).filter(is_url);
 
     // SQLAlchemy's `uri=true` only says that the rest is a `file:` URL.
-    UrlOptions { honoured: &["uri"], replacements }.warnings("path", url)
+    UrlOptions { honoured: &["uri"], refused: REFUSED, ignored }.check("path", url)
 }

@@ -5,6 +5,7 @@ Invariant: no error shows the URL's password.
 
 from __future__ import annotations
 
+import os
 import re
 from contextlib import suppress
 from importlib import import_module
@@ -17,6 +18,8 @@ _SCHEME = re.compile(r"postgres(?:ql)?(?:\+\w+)?://", re.I)
 # With any other `@`, libpq takes a part of the password for the host or the port, and its errors show those.
 _UNAMBIGUOUS = re.compile(r"(?:[^@/]*@)?[^@]*")
 _ASYNCPG_TLS_MODE = re.compile(r"(?<=[?&])ssl=(disable|allow|prefer|require|verify[-_]ca|verify[-_]full)(?=&|$)")
+_CERTIFICATE = re.compile(r"[?&]ssl(?:rootcert=(?!system(?:&|$))|cert=)[^&]")
+_UNIX_SOCKET = re.compile(r"^%2f|^/(?!.*[?&]host(?:addr)?=)|[?&]host=(?:/|%2f)", re.I)
 
 
 def is_url(name: object) -> bool:
@@ -30,7 +33,7 @@ def connect(url: str) -> Any:
     if _UNAMBIGUOUS.fullmatch(rest):
         # The message of a syntax error quotes the URL.
         with suppress(library.ProgrammingError, UnicodeError):
-            return library.connect(f"postgresql://{_with_sslmode(rest)}")
+            return library.connect(f"postgresql://{_with_required_tls(_with_sslmode(rest))}")
     raise ValueError("invalid PostgreSQL URL; check its options, and percent-encode special characters in the password")
 
 
@@ -40,6 +43,18 @@ def _with_sslmode(rest: str) -> str:
     if not re.search("[?&]sslmode=", address):
         address = _ASYNCPG_TLS_MODE.sub(lambda option: f"sslmode={option[1].replace('_', '-')}", address)
     return login + separator + address
+
+
+def _with_required_tls(rest: str) -> str:
+    """Makes TLS mandatory if the URL has a certificate. Of two ``sslmode`` options, libpq takes the last."""
+    address = rest.rpartition("@")[2]
+    if not _CERTIFICATE.search(address) or _UNIX_SOCKET.search(address):
+        return rest
+
+    mode = [os.environ.get("PGSSLMODE", "prefer"), *re.findall("[?&]sslmode=([^&]*)", address)][-1]
+    if mode == "disable":
+        raise ValueError("the PostgreSQL URL has a certificate, but TLS is disabled; write sslmode=require")
+    return f"{rest}&sslmode=require" if mode in ("allow", "prefer") else rest
 
 
 def _library() -> Any:

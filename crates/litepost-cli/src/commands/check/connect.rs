@@ -12,7 +12,6 @@ use litepost_relay::stores::OutboxLocation;
 
 use litepost::schema::SchemaState;
 use litepost_core::Lane;
-use litepost_relay::ConnectionWarning;
 use litepost_relay::config::{Config, Destination, OutboxFile, StartSetting};
 use litepost_relay::inspect::{FindingKind, InspectionFinding};
 use litepost_relay::replica::ReplicaProgress;
@@ -73,12 +72,6 @@ pub(super) fn inspect_all(config: &Config, any_file_system: bool) -> Result<Vec<
         });
     }
     let runtime = crate::operation_args::runtime(tokio::runtime::Builder::new_current_thread(), "restart the relay")?;
-    #[cfg(feature = "postgres")]
-    for (file, report) in files.iter().zip(&mut looked) {
-        if let OutboxLocation::Postgres(outbox) = file.location.clone() {
-            report.findings.extend(runtime.block_on(outbox.inspect_tls()));
-        }
-    }
     let found = runtime.block_on(async {
         let mut looks = JoinSet::new();
         let destinations = config.apps.iter().flat_map(|app| app.destinations.iter().map(|one| (one, app.on_copy)));
@@ -145,7 +138,7 @@ async fn target(
 ) -> ConnectionReport {
     let patience = Duration::from_millis(u64::try_from(destination.policy.timeout_ms).unwrap_or(0));
     let found = tokio::time::timeout(patience, destination.factory.inspect(context)).await;
-    let (reachable, mut findings) = match found {
+    let (reachable, findings) = match found {
         Ok(Ok(mut findings)) => {
             // A ledger that cannot be used has been reported already.
             if findings.iter().all(|finding| finding.kind != FindingKind::Broken) {
@@ -159,7 +152,6 @@ async fn target(
             (false, vec![InspectionFinding::broken(message, "check the destination, or raise timeout")])
         }
     };
-    findings.extend(destination.factory.capabilities().warnings.iter().flat_map(ConnectionWarning::findings));
     ConnectionReport {
         place: destination.name.to_string(),
         is_file: false,

@@ -39,3 +39,4 @@ mod stale_handlers;
 mod telemetry;
 mod tls;
 mod torture;
+mod wire;

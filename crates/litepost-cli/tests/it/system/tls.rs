@@ -4,12 +4,12 @@ use std::io::{Read as _, Write as _};
 use std::net::TcpListener;
 
 use litepost_testkit::cli::Project;
+use litepost_testkit::proxy::Proxy;
 use litepost_testkit::servers::{Kafka, Nats, Postgres, Redis, free_port};
 use litepost_testkit::tls::Certificate;
 use litepost_testkit::tls_front;
 
 const STRICT_CHECK: &[&str] = &["check", "--connect", "--strict"];
-const CLEAR_TEXT: &str = "weaker: the connection is in clear text";
 
 /// A project with one event, and with `certificate` as `cert.pem` and `key.pem`.
 fn project_with(certificate: &Certificate) -> Project {
@@ -68,38 +68,6 @@ fn nats_with_a_certificate_never_connects_in_clear_text() {
 }
 
 #[test]
-fn postgresql_with_a_certificate_fails_a_strict_check_only_in_clear_text() {
-    let certificate = Certificate::new();
-    let project = project_with(&certificate);
-    project.execute("a.db", "CREATE TABLE t (id INTEGER PRIMARY KEY)");
-
-    for (server, has_tls) in [(Postgres::start(), false), (Postgres::start_tls(&certificate), true)] {
-        server.psql("CREATE TABLE orders (id int)");
-        let assert_report = || {
-            let answer = project.litepost(STRICT_CHECK);
-            assert!(answer.says("does not turn TLS on"), "{answer:#?}");
-            assert_eq!((answer.code, answer.says(CLEAR_TEXT)), (i32::from(!has_tls), !has_tls), "{answer:#?}");
-        };
-        let connection = format!("url = '{}', tls_root_cert = 'cert.pem'", server.url());
-        for header in ["db.d]\ntables = ['orders']\ntype = 'postgres'", "replica.r]\ntype = 'postgres'"] {
-            configure(&project, header, &connection);
-            assert_report();
-        }
-
-        // One connection is enough.
-        server.psql("CREATE ROLE single LOGIN CONNECTION LIMIT 1 IN ROLE postgres");
-        let connection = format!("url = '{}?user=single', tls_root_cert = 'cert.pem'", server.url());
-        configure(&project, "db.d]\ntables = ['orders']\ntype = 'postgres'", &connection);
-        assert_report();
-
-        let outbox = format!("{}?sslrootcert=cert.pem", server.url());
-        project.configure(&format!("[app.a]\ndatabase = '{outbox}'\n[app.a.sink.s]\ntype = 'blackhole'"));
-        project.good(&["migrate"]);
-        assert_report();
-    }
-}
-
-#[test]
 fn postgresql_reads_the_certificate_options_of_prisma() {
     let (certificate, stranger) = (Certificate::new(), Certificate::new());
     let server = Postgres::start_tls(&certificate);
@@ -144,8 +112,9 @@ fn redis_takes_a_client_certificate_and_skips_verification_only_with_insecure() 
     project.good(&["check", "--connect"]);
 
     configure("?ssl_cert_reqs=none", client_keys);
-    let answer = project.litepost(&["check", "--connect"]);
-    assert!(answer.code == 1 && answer.says("UnknownIssuer") && answer.says("#insecure"), "{answer:#?}");
+    assert!(project.bad(1, &["check"]).contains("#insecure"));
+    configure("?ssl_cert_reqs=required", client_keys);
+    assert!(project.output(1, &["check", "--connect"]).contains("UnknownIssuer"));
 
     configure("/#insecure", client_keys);
     project.good(&["check", "--strict"]);
@@ -160,12 +129,13 @@ fn kafka_looks_for_a_certificate_in_the_working_directory_and_then_beside_the_co
     let project = project_with(&certificate);
     let settings = "settings = { 'allow.auto.create.topics' = 'true', 'ssl.ca.location' = 'cert.pem' }";
 
-    configure_sink(&project, "kafka", &format!("brokers = '127.0.0.1:{}', {settings}", server.port()));
-    assert!(project.good(&["check", "--connect"]).contains(CLEAR_TEXT));
+    // The certificate alone turns TLS on.
+    let proxy = Proxy::start_recording(tls_front::front(&certificate, server.port()));
+    server.advertise(proxy.port());
+    configure_sink(&project, "kafka", &format!("brokers = '127.0.0.1:{}', {settings}", proxy.port()));
+    project.good(&["run", "--until-idle"]);
+    assert!(proxy.sent() > 0 && !proxy.has_seen("orders"));
 
-    let port = tls_front::front(&certificate, server.port());
-    server.advertise(port);
-    configure_sink(&project, "kafka", &format!("brokers = 'SSL://127.0.0.1:{port}', {settings}"));
     let elsewhere = Project::new();
     let config = project.path("litepost.toml").display().to_string();
     elsewhere.good(&["check", "--connect", "--config", &config]);
@@ -211,7 +181,7 @@ fn a_plain_address_of_a_tls_port_gets_a_suggestion() {
         for (family, kind, connection, prefix) in destinations {
             let connection = connection.replace("ADDRESS", &format!("127.0.0.1:{port}"));
             let name = format!("{family}.d{:02}", expected_suggestions.len());
-            let tables = if family == "db" { "tables = ['t']" } else { "" };
+            let tables = if family == "db" { "tables = ['t']" } else { "topics = ['*']" };
             sections.push(format!("[app.a.{name}]\ntype = '{kind}'\nconnection = {{ {connection} }}\n{tables}"));
             expected_suggestions.push(is_listening.then_some(prefix));
         }

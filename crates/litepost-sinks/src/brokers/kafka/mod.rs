@@ -47,7 +47,8 @@ pub(crate) const TYPE: SinkType = SinkType {
 #[derive(Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 struct Connection {
-    /// Comma-separated `host:port` addresses. The prefix `SSL://`, `SASL_SSL://` or `kafka+ssl://` enables TLS.
+    /// Comma-separated `host:port` addresses. The prefix `SSL://`, `SASL_SSL://` or `kafka+ssl://` enables TLS, and
+    /// so does a certificate in `settings`.
     brokers: String,
     /// Topic template, such as `shop.{topic}`: letters, digits, `.`, `_` and `-`. The topic must exist, unless
     /// `settings` has `"allow.auto.create.topics" = "true"` and the broker creates topics automatically.
@@ -156,6 +157,9 @@ fn replacement(setting: &str) -> Option<&'static str> {
 /// The settings that name a certificate or a key.
 const FILE_SETTINGS: [&str; 5] =
     ["ssl.ca.location", "ssl.certificate.location", "ssl.key.location", "ssl.crl.location", "ssl.keystore.location"];
+
+/// The settings that hold a certificate or a key themselves.
+const PEM_SETTINGS: [&str; 3] = ["ssl.ca.pem", "ssl.certificate.pem", "ssl.key.pem"];
 
 /// Kafka's rule for topics.
 static TOPIC: NameRules = NameRules {
@@ -272,7 +276,7 @@ fn config(given: &Connection, brokers: &BrokerList, destination: &str) -> Result
         config.set(key, value.expose_secret());
         check(&config).map_err(|why| error(&at, &format!("is refused by librdkafka: {why}")))?;
     }
-    secure(&mut config, given, brokers.tls).map_err(|(key, why)| error(key, why))?;
+    secure(&mut config, given, brokers).map_err(|(key, why)| error(key, why))?;
     let compression = match given.compression {
         Compression::None => "none",
         Compression::Gzip => "gzip",
@@ -315,7 +319,11 @@ fn check(config: &ClientConfig) -> Result<(), String> {
 }
 
 /// Sets the credentials, the security protocol and the trusted certificates, where `settings` does not.
-fn secure(config: &mut ClientConfig, given: &Connection, tls: bool) -> Result<(), (&'static str, &'static str)> {
+fn secure(
+    config: &mut ClientConfig,
+    given: &Connection,
+    brokers: &BrokerList,
+) -> Result<(), (&'static str, &'static str)> {
     let is_set = |keys: &[&str]| keys.iter().any(|key| given.settings.contains_key(*key));
     let has_mechanism = is_set(&["sasl.mechanism", "sasl.mechanisms"]);
     match (&given.user, &given.password) {
@@ -328,6 +336,10 @@ fn secure(config: &mut ClientConfig, given: &Connection, tls: bool) -> Result<()
         (None, None) => {}
         _ => return Err(("user", "and password must be set together")),
     }
+
+    let has_value = |key: &&str| given.settings.get(*key).is_some_and(|value| !value.expose_secret().is_empty());
+    let has_certificate = FILE_SETTINGS.iter().chain(&PEM_SETTINGS).any(has_value);
+    let tls = brokers.tls || (has_certificate && !brokers.plaintext);
     let protocol = match (given.settings.get("security.protocol"), given.user.is_some(), tls) {
         (Some(protocol), ..) => protocol.expose_secret().to_ascii_lowercase(),
         (None, true, true) => "sasl_ssl".into(),
@@ -339,8 +351,13 @@ fn secure(config: &mut ClientConfig, given: &Connection, tls: bool) -> Result<()
         if !is_set(&["ssl.ca.location", "ssl.ca.pem"]) {
             config.set("ssl.ca.location", security::ca_location(std::env::var_os));
         }
-    } else if tls {
+    } else if brokers.tls {
         return Err(("brokers", "requests TLS, but security.protocol in settings does not"));
+    } else if has_certificate {
+        return Err((
+            "settings",
+            "has a certificate, but security.protocol or the brokers' prefix disables TLS; remove one of them",
+        ));
     }
     config.set("security.protocol", protocol);
     Ok(())

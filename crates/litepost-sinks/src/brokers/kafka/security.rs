@@ -11,6 +11,8 @@ pub(super) struct BrokerList {
     pub(super) addresses: String,
     /// Whether the prefixes ask for TLS.
     pub(super) tls: bool,
+    /// Whether they ask for clear text.
+    pub(super) plaintext: bool,
 }
 
 /// Accepts `SASL_SSL://host:9092` and `kafka+ssl://host:9096`, as hosted services print them.
@@ -18,28 +20,29 @@ pub(super) fn parse_brokers(setting: &str) -> Result<BrokerList, &'static str> {
     const INVALID_FORMAT: &str =
         "must be host:port, or several separated by commas; SSL:// or SASL_SSL:// may precede each";
 
-    let mut brokers = BrokerList { addresses: String::new(), tls: false };
-    let mut has_plaintext_prefix = false;
+    let mut brokers = BrokerList { addresses: String::new(), tls: false, plaintext: false };
     let mut addresses = Vec::new();
     for broker in setting.split(',').map(str::trim).filter(|broker| !broker.is_empty()) {
         let (prefix, address) = broker.split_once("://").unwrap_or(("", broker));
         match prefix.to_ascii_lowercase().as_str() {
             "" => {}
-            "plaintext" | "sasl_plaintext" => has_plaintext_prefix = true,
+            "plaintext" | "sasl_plaintext" => brokers.plaintext = true,
             "ssl" | "sasl_ssl" | "kafka+ssl" => brokers.tls = true,
             _ => return Err(INVALID_FORMAT),
         }
 
-        if address.is_empty() || address.contains('@') {
+        // librdkafka would ignore whatever follows the port.
+        let address = address.trim_end_matches('/');
+        if address.is_empty() || address.contains(['@', '/', '?', '#', ';']) {
             return Err(INVALID_FORMAT);
         }
-        addresses.push(address.trim_end_matches('/'));
+        addresses.push(address);
     }
 
     if addresses.is_empty() {
         return Err(INVALID_FORMAT);
     }
-    if has_plaintext_prefix && brokers.tls {
+    if brokers.plaintext && brokers.tls {
         return Err("mixes addresses with and without TLS");
     }
 
@@ -67,9 +70,12 @@ mod tests {
             ("SASL_SSL://a:9092", "a:9092", true),
             ("kafka+ssl://a:9096,kafka+ssl://b:9096", "a:9096,b:9096", true),
         ] {
-            assert_eq!(parse_brokers(given), Ok(BrokerList { addresses: addresses.into(), tls }));
+            assert_eq!(
+                parse_brokers(given),
+                Ok(BrokerList { addresses: addresses.into(), tls, plaintext: given.starts_with("PLAIN") })
+            );
         }
-        for wrong in ["", " , ", "https://a", "SSL://a,PLAINTEXT://b", "SSL://user:secret@a"] {
+        for wrong in ["", " , ", "https://a", "SSL://a,PLAINTEXT://b", "SSL://user:secret@a", "a:1?ssl=true", "a:1/x"] {
             assert!(parse_brokers(wrong).is_err(), "{wrong}");
         }
     }

@@ -21,7 +21,7 @@ pub(super) fn find_all(connection: &Connection, settings: &Settings) -> Vec<Conn
             format!("begin each address in connection.brokers with {prefix}://")
         };
         let warning = ConnectionWarning::new(key, "does not turn TLS on: the connection is in clear text", hint);
-        warnings.push(warning.in_clear_text().with_files(settings.certificate_files().map(|(_, path)| path)));
+        warnings.push(warning.strict());
     }
 
     let login_key = connection.user.as_ref().map(|_| "user".to_owned());

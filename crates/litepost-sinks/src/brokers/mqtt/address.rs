@@ -35,7 +35,9 @@ pub(super) fn parse(url: &str) -> Result<BrokerAddress, &'static str> {
         _ => return Err(INVALID_URL),
     };
     if !matches!(url.path(), "" | "/") || url.query().is_some() {
-        return Err("must not have a path or query; set the topic in connection.topic");
+        return Err(
+            "must not have a path or query; for TLS, begin it with mqtts://, and set the topic in connection.topic",
+        );
     }
 
     let host = url.host_str().filter(|host| !host.is_empty()).ok_or(INVALID_URL)?;

@@ -223,7 +223,7 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
         ack_timeout: Duration::from_millis(given.ack_timeout_ms),
     };
 
-    let warnings = warnings::find_all(&servers);
+    let warnings = warnings::find_all(&servers)?;
     Ok(warning::attach(Arc::new(Factory { settings: Arc::new(checked_settings) }), warnings))
 }
 

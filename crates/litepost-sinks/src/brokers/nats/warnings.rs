@@ -3,11 +3,12 @@
 use async_nats::ServerAddr;
 use litepost_connect::url_options::UrlOptions;
 
+use crate::sink::SinkConfigError;
 use crate::warning::ConnectionWarning;
 
 const URL_OPTIONS: UrlOptions<'_> = UrlOptions {
     honoured: &[],
-    replacements: &[
+    refused: &[
         (
             &["tls", "ssl", "secure", "tlsrequired"],
             "remove it, and begin the URL with tls://; nats:// can be in clear text",
@@ -16,16 +17,17 @@ const URL_OPTIONS: UrlOptions<'_> = UrlOptions {
         (&["tlscert", "tlskey"], "set connection.tls_client_cert and tls_client_key instead, beside a tls:// URL"),
         (&["user", "username", "pass", "password"], "set connection.user and connection.password"),
         (&["token", "authtoken"], "set connection.token"),
-        (&["creds", "credentials"], "set connection.credentials"),
-        (&["timeout", "connecttimeout"], "set connection.connect_timeout_ms"),
+        (&["creds", "credentials", "nkey", "seed"], "set connection.credentials"),
+        (&["stream", "subject"], "set connection.stream and connection.subject"),
     ],
+    ignored: &[(&["timeout", "connecttimeout"], "set connection.connect_timeout_ms")],
 };
 
 /// The warnings for `servers`, which are as configured, with their logins.
-pub(super) fn find_all(servers: &[ServerAddr]) -> Vec<ConnectionWarning> {
-    let mut warnings = URL_OPTIONS.warnings("url", servers.iter().map(ServerAddr::as_url_str));
+pub(super) fn find_all(servers: &[ServerAddr]) -> Result<Vec<ConnectionWarning>, SinkConfigError> {
+    let mut warnings = URL_OPTIONS.check("url", servers.iter().map(ServerAddr::as_url_str))?;
     warnings.extend(unused_login(servers));
-    warnings
+    Ok(warnings)
 }
 
 /// The first login with a user serves all servers.

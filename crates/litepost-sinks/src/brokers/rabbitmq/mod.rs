@@ -136,14 +136,18 @@ static HEADERS: HeaderRules = HeaderRules {
 /// The client parses `connection_timeout` too, but applies it only to blocking connections.
 const URL_OPTIONS: UrlOptions<'_> = UrlOptions {
     honoured: &["heartbeat", "frame_max", "channel_max", "auth_mechanism"],
-    replacements: &[
+    refused: &[
         (&["ssl", "tls", "ssloptions"], "remove it, and begin the URL with amqps://; amqp:// is in clear text"),
         (&["cacertfile"], "set connection.tls_root_cert instead, beside an amqps:// URL"),
         (&["certfile", "keyfile"], "set connection.tls_client_cert and tls_client_key instead, beside an amqps:// URL"),
         (&["verify", "servernameindication"], "remove it; amqps:// always verifies the certificate for the URL's host"),
+        (&["vhost", "virtualhost"], "write the virtual host as the path, as in amqp://host/shop"),
+        (&["user", "username", "login"], "write the login before the host, as in amqp://user:password@host"),
+        (&["exchange", "queue", "routingkey"], "set connection.exchange and connection.routing_key"),
+    ],
+    ignored: &[
         (&["connectiontimeout", "sockettimeout"], "set the destination's timeout, which also limits connecting"),
         (&["heartbeatinterval"], "write heartbeat instead"),
-        (&["vhost", "virtualhost"], "write the virtual host as the path, as in amqp://host/shop"),
     ],
 };
 
@@ -214,7 +218,7 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
             exchanges: exchanges::KnownExchanges::default(),
         }),
     });
-    Ok(warning::attach(factory, URL_OPTIONS.warnings("url", [connection.url.expose()])))
+    Ok(warning::attach(factory, URL_OPTIONS.check("url", [connection.url.expose()])?))
 }
 
 /// The parser's error is dropped: it repeats the URL, which may contain a password.

@@ -357,9 +357,14 @@ fn after_loss(context: &SinkContext) -> String {
 /// Describes a server that remembers less than it has confirmed.
 pub(super) fn lost(settings: &Settings, state: &str, confirmed: i64, remembered: Option<i64>) -> String {
     let remembers = remembered.map_or("no position".into(), |reached| format!("position {reached}"));
+    let other_cause = if settings.servers.expose().has_database_option {
+        ". Or the events are in database 0, where a relay that ignored the URL's `db` has put them; remove `db` to stay there"
+    } else {
+        ""
+    };
     format!(
         "{}: the server has lost data: it acknowledged events up to position {confirmed}, but now records \
-         {remembers} ({state}). It may have been failed over, restored, flushed or replaced",
+         {remembers} ({state}). It may have been failed over, restored, flushed or replaced{other_cause}",
         settings.shown
     )
 }

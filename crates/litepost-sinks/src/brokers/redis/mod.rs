@@ -172,7 +172,7 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
         ("max_len", given.max_len.unwrap_or(1), None),
     ])?;
     let servers = ConfiguredServers::new(settings, &given)?;
-    let warnings = servers.warnings(&given);
+    let warnings = servers.warnings(&given)?;
     let shown: Vec<String> = servers.nodes.iter().map(|node| node.addr().to_string()).collect();
     let factory = Arc::new(Factory {
         settings: Arc::new(Settings {

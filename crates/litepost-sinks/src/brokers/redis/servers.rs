@@ -6,7 +6,7 @@
 use std::path::{Path, PathBuf};
 
 use litepost_connect::settings;
-use litepost_connect::url_options::UrlOptions;
+use litepost_connect::url_options::{Replacements, UrlOptions};
 use redis::{Client, ClientTlsConfig, ConnectionAddr, ConnectionInfo, IntoConnectionInfo as _, TlsCertificates};
 use secrecy::ExposeSecret as _;
 
@@ -15,16 +15,13 @@ use super::topology::{SENTINEL_UNSUPPORTED, split_urls};
 use crate::sink::{SinkConfigError, SinkSettings};
 use crate::warning::ConnectionWarning;
 
-const REPLACEMENTS: &[(&[&str], &str)] = &[
-    (
-        &["db", "database"],
-        "remove it to stay in the database of the URL's path, which is 0 by default; to move, write the number as the \
-         path, as in redis://host:6379/3, and accept that earlier events are not there with `litepost skip NAME --lost`",
-    ),
-    (&["ssl", "tls", "usessl"], "remove it, and begin the URL with rediss://; redis:// is in clear text"),
+const REFUSED_OPTIONS: Replacements<'_> = &[
+    (&["db", "database"], "write the database's number as the path, as in redis://host:6379/3"),
+    (&["ssl", "tls", "usessl", "secure"], "remove it, and begin the URL with rediss://; redis:// is in clear text"),
     (
         &["sslcertreqs", "sslcheckhostname", "skipverify", "insecure", "rejectunauthorized"],
-        "remove it; the certificate is verified unless the URL ends in #insecure, which fails if the server needs SNI",
+        "remove it, and begin the URL with rediss://, which verifies the certificate unless the URL ends in #insecure; \
+         that fails if the server needs SNI",
     ),
     (&["sslcacerts", "sslcapath"], "set connection.tls_root_cert instead, beside a rediss:// URL"),
     (
@@ -32,16 +29,20 @@ const REPLACEMENTS: &[(&[&str], &str)] = &[
         "set connection.tls_client_cert and tls_client_key instead, beside a rediss:// URL",
     ),
     (&["user", "username", "pass", "password"], "set connection.user and connection.password"),
+];
+const IGNORED_OPTIONS: Replacements<'_> = &[
     (&["socketconnecttimeout", "connecttimeout", "dialtimeout"], "set connection.connect_timeout_ms"),
     (&["sockettimeout", "readtimeout", "timeout"], "set connection.timeout_ms"),
 ];
-const TCP_OPTIONS: UrlOptions<'_> = UrlOptions { honoured: &["protocol"], replacements: REPLACEMENTS };
-const UNIX_OPTIONS: UrlOptions<'_> =
-    UrlOptions { honoured: &["protocol", "db", "user", "pass"], replacements: REPLACEMENTS };
+const TCP_OPTIONS: UrlOptions<'_> =
+    UrlOptions { honoured: &["protocol", "db"], refused: REFUSED_OPTIONS, ignored: IGNORED_OPTIONS };
+const UNIX_OPTIONS: UrlOptions<'_> = UrlOptions { honoured: &["protocol", "db", "user", "pass"], ..TCP_OPTIONS };
 
 pub(super) struct ConfiguredServers {
     /// One, or several nodes of a cluster.
     pub(super) nodes: Vec<ConnectionInfo>,
+    /// Whether `?db=` selects another database than 0.
+    pub(super) has_database_option: bool,
     /// The contents of `tls_root_cert`.
     root_cert: Option<Vec<u8>>,
     client_cert_and_key: Option<(PathBuf, PathBuf)>,
@@ -58,12 +59,26 @@ impl ConfiguredServers {
         litepost_connect::tls::ensure_provider();
 
         let mut nodes = Vec::new();
+        let mut has_database_option = false;
         for url in split_urls(connection.url.expose()) {
             // The parser's message may repeat the URL, and with it a password.
             let node = url
                 .into_connection_info()
                 .map_err(|_| url_error("is not a URL such as redis://host:6379/0 or rediss://host:6380/0"))?;
+            if url.ends_with("#insecure") && !has_tls(&node) {
+                return Err(url_error(
+                    "turns verification off, but has no TLS; begin it with rediss://, or remove the part from #",
+                ));
+            }
+
             let mut login = node.redis_settings().clone();
+            // The client reads `db` only for a Unix socket.
+            if !matches!(node.addr(), ConnectionAddr::Unix(_))
+                && let Some(database) = database_option(url).map_err(url_error)?
+            {
+                has_database_option |= database != login.db();
+                login = login.set_db(database);
+            }
             if let Some(user) = &connection.user {
                 login = login.set_username(user);
             }
@@ -83,8 +98,14 @@ impl ConfiguredServers {
             return Err(url_error("must begin with rediss:// when certificates are set"));
         }
 
+        if root_cert.is_some() && nodes.iter().any(is_insecure) {
+            return Err(url_error(
+                "turns verification off, although tls_root_cert is set; remove that key, or the part from #",
+            ));
+        }
+
         let root_cert = root_cert.as_deref().map(read_file).transpose().map_err(connection_error)?;
-        let servers = Self { nodes, root_cert, client_cert_and_key };
+        let servers = Self { nodes, has_database_option, root_cert, client_cert_and_key };
         servers.clients().map_err(connection_error)?;
         Ok(servers)
     }
@@ -110,28 +131,16 @@ impl ConfiguredServers {
     }
 
     /// The settings that do not do what they say. `connection` is what these servers were read from.
-    pub(super) fn warnings(&self, connection: &Connection) -> Vec<ConnectionWarning> {
+    pub(super) fn warnings(&self, connection: &Connection) -> Result<Vec<ConnectionWarning>, SinkConfigError> {
         let urls = split_urls(connection.url.expose());
         let is_unix_socket = self.nodes.iter().all(|node| matches!(node.addr(), ConnectionAddr::Unix(_)));
         let url_options = if is_unix_socket { UNIX_OPTIONS } else { TCP_OPTIONS };
-        let mut warnings = url_options.warnings("url", urls.iter().copied());
+        let mut warnings = url_options.check("url", urls)?;
 
         if self.nodes.iter().any(is_insecure) {
             let predicate = "ends in #insecure: the connection is encrypted, but any server can pose as this one";
-            warnings.push(if self.root_cert.is_some() {
-                ConnectionWarning::new(
-                    "tls_root_cert",
-                    format!("has no effect, as url {predicate}"),
-                    "remove #insecure",
-                )
-            } else {
-                let hint = "if your provider publishes its CA, set connection.tls_root_cert and remove #insecure";
-                ConnectionWarning::new("url", predicate, hint)
-            });
-        }
-        if urls.iter().zip(&self.nodes).any(|(url, node)| url.ends_with("#insecure") && !has_tls(node)) {
-            let predicate = "ends in #insecure, but has no TLS: the connection is in clear text";
-            warnings.push(ConnectionWarning::new("url", predicate, "begin it with rediss://"));
+            let hint = "if your provider publishes its CA, set connection.tls_root_cert and remove #insecure";
+            warnings.push(ConnectionWarning::new("url", predicate, hint));
         }
 
         // Without a password, the client does not log in. That is harmless for the default user.
@@ -145,8 +154,22 @@ impl ConfiguredServers {
             let predicate = format!("{predicate} without a password: the relay is the server's default user");
             warnings.push(ConnectionWarning::new(key, predicate, "set connection.password"));
         }
-        warnings
+        Ok(warnings)
     }
+}
+
+/// The database that `?db=` selects. Fails if the path or a second option selects another.
+fn database_option(url: &str) -> Result<Option<i64>, &'static str> {
+    let Some(url) = redis::parse_redis_url(url) else { return Ok(None) };
+    let mut options = url.query_pairs().filter(|(name, _)| name == "db").map(|(_, value)| value.parse::<u32>().ok());
+    let Some(first_option) = options.next() else { return Ok(None) };
+    let database = first_option.ok_or("has an option `db` that is not a number")?;
+
+    let path = url.path().trim_matches('/');
+    if options.any(|option| option != first_option) || !(path.is_empty() || path.parse() == Ok(database)) {
+        return Err("selects one database with `db` and another with its path; remove one of them");
+    }
+    Ok(Some(database.into()))
 }
 
 pub(super) fn has_tls(node: &ConnectionInfo) -> bool {

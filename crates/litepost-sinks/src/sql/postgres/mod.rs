@@ -96,7 +96,7 @@ impl ServerBackend for Database {
         options: &SqlSinkOptions,
     ) -> Result<(PostgresSession, Vec<InspectionFinding>), Unavailable> {
         let connected = self.address.open(self.limits.connect).await?;
-        let tls = self.address.clear_text_finding(&connected).or(connected.tls_finding());
+        let tls = connected.tls_finding();
         let mut session = start(self, connected, true, None).await?;
         let obstacles = inspect::check_write_access(&mut session, &context.destination, options);
         let mut found = within(self.limits.batch, LATE, obstacles).await?;

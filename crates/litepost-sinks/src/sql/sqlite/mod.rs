@@ -24,7 +24,7 @@ use litepost_core::{AppliedEvents, EventRef, Outcome, Seq, Unavailable, Unavaila
 use litepost_engine::recovery::Ledger;
 use litepost_engine::sink::SinkCapabilities;
 use litepost_sql::ledger::records::LedgerGauge;
-use litepost_sql::sqlite::{Database, url_warnings};
+use litepost_sql::sqlite::{Database, check_url_options};
 use rusqlite::InterruptHandle;
 
 use self::session::SqliteSession;
@@ -69,7 +69,7 @@ struct Factory {
 fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigError> {
     let (database, options) = (Database::new(settings)?, SqlSinkOptions::read_with_outbox_seq(settings)?);
     let factory = Factory { settings: TargetSettings { database, options }, timeouts: TimeoutTracker::default() };
-    Ok(warning::attach(Arc::new(factory), url_warnings(settings, URL_REPLACEMENTS)))
+    Ok(warning::attach(Arc::new(factory), check_url_options(settings, URL_REPLACEMENTS)?))
 }
 
 impl SinkFactory for Factory {

@@ -60,6 +60,7 @@ struct Trial {
 enum Effect {
     StartsTls,
     TrustsServer,
+    VerifiesServer,
     PresentsCertificate,
     Sends(String),
     LimitsConnecting,
@@ -74,6 +75,7 @@ enum Handling {
     Honoured,
     Refused,
     Warned,
+    FailsStrictCheck,
     /// The address says the same already.
     Implied,
 }
@@ -180,6 +182,9 @@ impl Attempt<'_> {
             Effect::StartsTls => self.is_changed(|seen| seen.has_started_tls).await,
             // PostgreSQL's weaker modes accept any certificate, so its secure address has `verify-full`.
             Effect::TrustsServer => self.is_changed(|seen| seen.has_finished_handshake).await,
+            Effect::VerifiesServer => {
+                self.is_changed(|seen| seen.has_started_tls && !seen.has_finished_handshake).await
+            }
             Effect::PresentsCertificate => self.is_changed(|seen| seen.has_client_certificate).await,
             Effect::Sends(text) => {
                 let seen = self.observe(true).await;
@@ -207,6 +212,7 @@ impl Attempt<'_> {
             (Handling::Refused, _) => loaded.is_err(),
             _ if loaded.is_err() => false,
             (Handling::Warned, _) => matches!(warnings, [warning] if warning.is_advice() && warning.hint.is_some()),
+            (Handling::FailsStrictCheck, _) => matches!(warnings, [warning] if !warning.is_advice()),
             _ if !warnings.is_empty() => false,
             (Handling::Implied, _) => self.observe(true).await.has_finished_handshake,
             (Handling::Honoured, effect) => self.has_effect(effect.as_ref().expect("a trial with an effect")).await,
