@@ -28,6 +28,7 @@ pub(crate) mod moved;
 mod options;
 mod pooler;
 mod portable;
+mod refusals;
 mod rollouts;
 pub(crate) mod secrets;
 mod secrets_admin;
