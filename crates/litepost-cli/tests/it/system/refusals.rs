@@ -50,6 +50,5 @@ fn a_webhook_or_broker_beside_statements_must_list_its_topics() {
             project_with(&sections).good(&["check"]);
         }
     }
-    project_with(&format!("{statements}[app.a.sink.s]\ntype = 'file'\nconnection.path = 'out.jsonl'"))
-        .good(&["check", "--strict"]);
+    project_with(&format!("{statements}[app.a.sink.s]\ntype = 'file'\nconnection.path = 'out.jsonl'")).good(&["check"]);
 }

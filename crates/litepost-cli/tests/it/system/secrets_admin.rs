@@ -58,7 +58,8 @@ fn a_planted_secret_is_shown_by_no_page_no_stream_and_no_log_of_a_relay() {
     for (n, (kind, keys)) in all.iter().filter(|(kind, _)| !names_a_path(kind) && *kind != "stdout").enumerate() {
         let family = family(keys);
         let kind = if *kind == "python" { String::new() } else { format!("type = '{kind}'\n") };
-        write!(text, "[app.shop.{family}.d{n}]\ntimeout = '3s'\n{kind}{keys}").unwrap();
+        let topics = if family == "sink" { "topics = ['*']\n" } else { "" };
+        write!(text, "[app.shop.{family}.d{n}]\ntimeout = '3s'\n{topics}{kind}{keys}").unwrap();
     }
     place.write("litepost.toml", &text);
     let fails = place.write("fails", "#!/bin/sh\necho \"failing with $TOKEN\" | tr -d '\\n' >/dev/null\nexit 3\n");

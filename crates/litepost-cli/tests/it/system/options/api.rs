@@ -13,6 +13,8 @@ use serde_json::{Map, Value};
 
 use super::walk::{Interface, KnownOptions, Response};
 
+const DOCUMENT_ROUTE: &str = "GET /api/openapi.json";
+
 pub(super) struct HttpApi {
     relay: RelayConfig,
     recorder: MetricsRecorder,
@@ -39,7 +41,7 @@ impl Interface for HttpApi {
     const FORCE: &str = "force=true";
 
     fn list_options(&self, project: &Project) -> KnownOptions {
-        let document: Value = serde_json::from_str(&self.call(project, "GET /api/openapi.json", "").output).unwrap();
+        let document: Value = serde_json::from_str(&self.call(project, DOCUMENT_ROUTE, "").output).unwrap();
         let mut known_options = KnownOptions::new();
         for (path, operations) in document["paths"].as_object().unwrap() {
             for (method, operation) in operations.as_object().unwrap() {
@@ -54,8 +56,10 @@ impl Interface for HttpApi {
         known_options
     }
 
+    /// Names the first file, unless `fields` name another.
     fn call(&self, _: &Project, route: &str, fields: &str) -> Response {
-        let (request_line, body) = build_request(route, fields);
+        let file = if route == DOCUMENT_ROUTE || fields.contains("file=") { "" } else { "file=0" };
+        let (request_line, body) = build_request(route, &format!("{file} {fields}"));
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(async {
             let listener = AdminListener::bind("127.0.0.1:0".parse().unwrap(), self.admin_state()).await.unwrap();
