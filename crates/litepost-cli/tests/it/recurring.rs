@@ -218,8 +218,8 @@ fn an_independent_copy_skips_the_originals_due_occurrence() {
 fn a_pasted_expression_gets_advice() {
     let project = project_with_schedule("", "@daily");
     for (cron, code, advice) in [
-        ("0 6 */2 * MON", 0, Some("+MON")),
-        ("0 0 6 1-7 * */7", 0, Some("1-31/2")),
+        ("0 6 */2 * MON", 0, None),
+        ("0 0 6 1-7 * */7", 0, None),
         ("0 6 */2 * +MON", 0, None),
         ("0 6 1-31/2 * MON", 0, None),
         ("0 6 */2 * ?", 0, None),

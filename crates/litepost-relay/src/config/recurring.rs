@@ -108,13 +108,6 @@ pub(super) fn read(
         );
         return None;
     }
-    if cron.value.has_ambiguous_days() {
-        let message =
-            format!("{}: this runs when either day field matches, but Vixie cron requires both after a */", cron.key);
-        let hint =
-            "for either day, write a range such as 1-31/2; for both, put + before the day of the week, as in +MON";
-        problems.push(ConfigProblem::advice(&cron.key, message).at(cron.span.clone()).hint(hint));
-    }
 
     Some(RecurringEvent {
         app: app.to_owned(),

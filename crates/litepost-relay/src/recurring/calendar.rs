@@ -20,27 +20,21 @@ impl CronExpression {
         // A fixed time occurs exactly once when daylight saving repeats or skips it. As in Vixie cron, lists and ranges
         // of times are fixed times too.
         let parser = CronParser::builder().seconds(Seconds::Optional).year(Year::Disallowed);
-        let parser = parser.fixed_time_rule(FixedTimeRule::NoWildcard).build();
+        let parser = parser.fixed_time_rule(FixedTimeRule::NoWildcard);
 
-        parser.parse(text).map(Self).map_err(|error| match text.split_whitespace().collect::<Vec<_>>()[..] {
+        // Vixie cron requires both day fields to match if one starts with `*`, even with a step.
+        let fields: Vec<_> = text.split_whitespace().collect();
+        let has_day_step =
+            matches!(fields[..], [.., day, _month, weekday] if day.starts_with("*/") || weekday.starts_with("*/"));
+        let parser = parser.dom_and_dow(has_day_step).build();
+
+        parser.parse(text).map(Self).map_err(|error| match fields[..] {
             [first_field, ..] if first_field.contains("TZ=") => "remove the zone from the expression, and set `time_zone`".into(),
             [first_field, ..] if first_field.starts_with('@') => "for an interval, write \"*/5 * * * *\" (every five minutes); the names are \
                 @hourly, @daily, @weekly, @monthly and @yearly".into(),
             [_, _, _, _, _] | [_, _, _, _, _, _] => error.to_string(),
             _ => "write five fields (minute, hour, day of the month, month, day of the week), or six with the second first".into(),
         })
-    }
-
-    /// Whether either day field may match, although Vixie cron would require both because one starts with `*`.
-    pub(crate) fn has_ambiguous_days(&self) -> bool {
-        let Self(cron) = self;
-        let [.., day, _month, weekday] = cron.as_str().split_whitespace().collect::<Vec<_>>()[..] else { return false };
-
-        let has_wildcard_step = [day, weekday].iter().any(|field| field.starts_with("*/"));
-        // `*` and `?` leave the choice to the other field, and a leading `+` requires both to match.
-        let either_may_match =
-            [day, weekday].iter().all(|field| !matches!(*field, "*" | "?") && !field.starts_with('+'));
-        has_wildcard_step && either_may_match
     }
 
     /// Its text, in a form that does not depend on case or spacing.
@@ -140,6 +134,8 @@ impl CronDateTime for ZonedCronTime {
 
 #[cfg(test)]
 mod tests {
+    use proptest::strategy::{Just, Strategy};
+
     use super::*;
 
     fn at(text: &str) -> Millis {
@@ -170,7 +166,46 @@ mod tests {
         }
     }
 
+    /// A field of a crontab, and the values that it selects.
+    fn field(min: i8, max: i8) -> impl Strategy<Value = (String, Vec<i8>)> {
+        let entry = (0..4, min..=max, min..=max, 1..=7_usize).prop_map(move |(form, one, other, step)| {
+            let (low, high) = (one.min(other), one.max(other));
+            match form {
+                0 => (one.to_string(), vec![one]),
+                1 => (format!("{low}-{high}"), (low..=high).collect()),
+                2 => (format!("{low}-{high}/{step}"), (low..=high).step_by(step).collect()),
+                _ => (format!("*/{step}"), (min..=max).step_by(step).collect::<Vec<_>>()),
+            }
+        });
+        let list = proptest::collection::vec(entry, 1..=2).prop_map(|entries| {
+            let (texts, values): (Vec<_>, Vec<_>) = entries.into_iter().unzip();
+            (texts.join(","), values.concat())
+        });
+        proptest::prop_oneof![1 => Just(("*".to_owned(), (min..=max).collect())), 4 => list]
+    }
+
     proptest::proptest! {
+        /// The rule is that of Vixie cron's `find_jobs`, whose flags record only a field's first character.
+        #[test]
+        fn a_crontab_line_runs_on_the_days_of_vixie_cron(
+            (day_field, days) in field(1, 31),
+            (month_field, months) in field(1, 12),
+            (weekday_field, weekdays) in field(0, 7),
+        ) {
+            let is_due = |time: &Millis| {
+                let date = TimeZone::UTC.to_datetime(Timestamp::from_millisecond(time.0).unwrap());
+                let has_day = days.contains(&date.day());
+                let has_weekday = weekdays.iter().any(|weekday| weekday % 7 == date.weekday().to_sunday_zero_offset());
+                let needs_both = day_field.starts_with('*') || weekday_field.starts_with('*');
+                months.contains(&date.month()) && if needs_both { has_day && has_weekday } else { has_day || has_weekday }
+            };
+            let expected: Vec<_> = (0..365).map(|day| at("01-01T06:00").plus(day * 86_400_000)).filter(is_due).collect();
+
+            let cron = format!("0 6 {day_field} {month_field} {weekday_field}");
+            let found = occurrences(&cron, &TimeZone::UTC, at("01-01T00:00"), at("12-31T23:00"));
+            proptest::prop_assert_eq!(found, expected, "{}", cron);
+        }
+
         #[test]
         fn the_latest_occurrence_is_the_last_that_a_running_relay_would_have_met(
             cron in proptest::sample::select(&["30 2 * * *", "*/20 * * * *", "15 10 1-3 * * *", "0 0 * * SUN"][..]),
