@@ -62,7 +62,7 @@ def test_export_dotenv_turns_off_only_the_export_of_dotenv(site, doppler, monkey
 
 
 @pytest.mark.parametrize("name", [".env.local", ".env.production", ".env.production.local", "web/.env.local"])
-def test_an_overridden_value_is_reported_without_failing_a_check(site, name):
+def test_an_overridden_value_is_withheld_and_named_without_failing_a_check(site, name):
     (site.folder / "web").mkdir()
     (site.folder / "job.py").rename(site.folder / "web/job.py")
     site.configure("job:run", "connection.cwd = 'web'")
@@ -71,10 +71,12 @@ def test_an_overridden_value_is_reported_without_failing_a_check(site, name):
 
     file = site.folder / name
     file.write_text("SHOP_KEY=live-key\nSHOP_REGION='eu'\nSHOP_OTHER=1\n")
+    site.enqueue(("a", "{}"))
     for result in [site.litepost("check", "--strict"), site.litepost("run", "--until-idle")]:
         assert result.returncode == 0, result.stdout
-        assert f"the handler gets SHOP_KEY from .env, although {file.name} has another value" in result.stdout
+        assert f"does not get SHOP_KEY from .env, because {file.name} has another value" in result.stdout
         assert "-key" not in result.stdout
+    assert json.loads((site.folder / "web/calls").read_text()) == {"SHOP_REGION": "eu"}
 
     doctor = site.litepost("doctor")
     assert doctor.returncode == doctor_status

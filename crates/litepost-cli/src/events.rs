@@ -204,7 +204,14 @@ enum InputTime {
 
 impl InputTime {
     fn stored(time: Option<Self>, name: &str) -> Result<Option<i64>, String> {
+        const YEAR_2000_MS: i64 = 946_684_800_000;
+
         match time {
+            // Zero and less mean no time, and `millis` reads larger numbers of seconds as such.
+            Some(Self::Stored(time)) if time > 0 && litepost::contract::millis(time).0 < YEAR_2000_MS => Err(format!(
+                "{name}: {time} is a time before the year 2000, because a number counts from the Unix epoch; \
+                 write a time such as \"2026-11-30T04:05:06Z\""
+            )),
             Some(Self::Stored(time)) => Ok(Some(time)),
             Some(Self::Text(text)) if !text.is_empty() => {
                 litepost_relay::parse::time(&text).map(|at| Some(at.0)).map_err(|why| format!("{name}: {why}"))

@@ -197,11 +197,11 @@ fn check_warns_of_durable_reads_in_postgresql() {
 }
 
 #[test]
-fn check_warns_of_two_sinks_that_give_an_event_to_the_same_handler() {
+fn check_refuses_two_sinks_that_give_an_event_to_the_same_handler() {
     let project = migrated_project();
     let second = HANDLER.replace("sink.s", "sink.slow");
 
-    for (keys, second_keys, is_warned) in [
+    for (keys, second_keys, is_refused) in [
         ("", "topics = ['slow']", true),
         ("topics = ['jobs.*']", "topics = ['mail', '*.slow']; connection.cwd = './'", true),
         ("", "where = \"type = 'export'\"", true),
@@ -209,12 +209,14 @@ fn check_warns_of_two_sinks_that_give_an_event_to_the_same_handler() {
         ("topics = ['*.fast']", "topics = ['*.slow']", false),
         ("where = \"type <> 'export'\"", "where = \"type = 'export'\"", false),
         ("", "connection.cwd = 'other'", false),
+        ("connection.env.REGION = 'eu'", "connection.env.REGION = 'us'", false),
     ] {
-        let warnings = warnings(&project, &[DATABASE, HANDLER, keys, &second, second_keys]);
+        let lines = [DATABASE, HANDLER, keys, &second, second_keys].join("\n").replace("; ", "\n");
+        project.configure(&format!("[app.a]\n{lines}"));
+        let answer = project.litepost(&["check"]);
 
-        let start = "app.a.sink.slow has the same handler as app.a.sink.s,";
-        let count = warnings.iter().filter(|warning| warning.starts_with(start)).count();
-        assert_eq!(count, usize::from(is_warned), "{keys}; {second_keys}: {warnings:?}");
+        let has_error = answer.says("app.a.sink.slow has the same handler as app.a.sink.s,");
+        assert_eq!((answer.code != 0, has_error), (is_refused, is_refused), "{keys}; {second_keys}: {answer:?}");
     }
     assert_eq!(warnings(&project, &[DATABASE, HANDLER, &second.replace("true", "false")]), [""; 0]);
 }

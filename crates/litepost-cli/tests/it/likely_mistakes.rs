@@ -68,30 +68,52 @@ fn a_supervisor_warns_once_and_leaves_the_application_s_options_alone() {
 }
 
 #[test]
-fn inbox_clean_warns_of_a_small_number_without_a_unit() {
+fn inbox_clean_refuses_a_small_number_without_a_unit() {
     let project = inbox();
     project.execute("inbox.db", "INSERT INTO inbox VALUES ('mail', '1', (unixepoch() - 60) * 1000)");
 
+    for options in
+        ["30 --redelivery 14s", "30s --redelivery 14", "30s --redelivery 1s --downtime 1", "999 --redelivery 0"]
+    {
+        let answer = run_line(&project, &format!("inbox clean --retention {options}"));
+        assert!(answer.code == 2 && answer.says("d for days"), "{options}: {answer:?}");
+    }
+
     let answer = run_line(&project, "inbox clean --retention 1000 --redelivery 14s --downtime 0");
     assert_eq!((answer.code, warnings(&answer)), (0, vec![]));
-
-    let answer = run_line(&project, "inbox clean --retention 30 --redelivery 14");
-    let expected =
-        ["--retention 30", "--redelivery 14"].map(|flag| format!("{flag} has no unit, and is taken as seconds"));
-    assert_eq!(warnings(&answer), expected);
-    assert!(answer.stdout.starts_with("deleted 1 "), "{}", answer.stdout);
+    assert_eq!(project.column::<i64>("inbox.db", "SELECT count(*) FROM inbox"), [1]);
 }
 
 #[test]
-fn inbox_claim_warns_if_no_command_follows_the_dashes() {
+fn inbox_claim_claims_nothing_if_no_command_follows_the_dashes() {
     let project = inbox();
     let answer = run_line(&project, "inbox claim --scope mail --id 1 --");
-    assert_eq!((answer.code, &*answer.stdout), (0, "first\n"));
-    assert!(warnings(&answer)[0].starts_with("no command follows `--`"), "{}", answer.stderr);
+    assert!(answer.code == 2 && answer.says("no command follows `--`"), "{answer:?}");
+    assert_eq!(run_line(&project, "inbox claim --scope mail --id 1").stdout, "first\n");
 
     for (line, code) in [("inbox claim --scope mail --id 1", 1), ("inbox claim --scope mail --id --", 0)] {
         let answer = run_line(&project, line);
         assert_eq!((answer.code, &*answer.stderr), (code, ""), "{line}");
+    }
+}
+
+#[test]
+fn enqueue_refuses_a_delay_in_place_of_a_time() {
+    for option in ["deliver_after", "expires_at"] {
+        let project = project_with_started_sink();
+        let enqueue = |number: i64| {
+            let line = |number| format!("{{\"topic\": \"t\", \"payload\": 1, \"{option}\": {number}}}\n");
+            project.write("events.jsonl", line(0) + &line(number));
+            run_line(&project, "enqueue --jsonl events.jsonl")
+        };
+
+        for number in [1, 60, 999_999_999, 100_000_000_000, 946_684_799_999] {
+            let answer = enqueue(number);
+            assert!(answer.code != 0 && answer.says("before the year 2000"), "{number}: {answer:?}");
+        }
+        for number in [-1, 1_000_000_000, 946_684_800_000] {
+            assert_eq!(enqueue(number).code, 0, "{number}");
+        }
     }
 }
 

@@ -19,7 +19,7 @@ use super::resolve::{App, Destination};
 use super::spec::{AppSpec, InheritableKeys, TableSpec, TargetSpec};
 use super::values::InjectOutboxSeq;
 
-/// The warnings for an app that has no errors.
+/// The warnings for an app whose keys have no errors, and the errors that only its resolved destinations show.
 pub(super) fn advice(spec: &AppSpec, app: &App) -> Vec<ConfigProblem> {
     let file_policies = FilePolicies::of(app);
     let mut problems = own::app_advice(spec);
@@ -39,7 +39,7 @@ pub(super) fn advice(spec: &AppSpec, app: &App) -> Vec<ConfigProblem> {
     }
 
     problems.extend(level_advice(&spec.level, &app_routes));
-    problems.extend(shared_handlers::advice(spec, app));
+    problems.extend(shared_handlers::errors(spec, app));
     problems
 }
 

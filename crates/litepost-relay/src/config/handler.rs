@@ -12,10 +12,10 @@ use super::spec::{AppSpec, TargetSpec};
 use super::variables::VariableSources;
 use crate::sink::SinkSettings;
 
-/// Frameworks prefer these files to `.env`, but the environment to all files. So exporting `.env` overrides them.
+/// Frameworks prefer these files to `.env`, but the environment to all files. So exporting `.env` would override them.
 const FRAMEWORK_FILES: [&str; 3] = [".env.local", ".env.production", ".env.production.local"];
 
-/// Adds the handler's options to `settings`, and warns if its environment may differ from the application's.
+/// Adds the handler's options to `settings`, and names the variables of `.env` that it does not get.
 pub(super) fn complete_settings(
     settings: &mut SinkSettings,
     app: &AppSpec,
@@ -24,14 +24,19 @@ pub(super) fn complete_settings(
     problems: &mut Vec<ConfigProblem>,
 ) {
     let export_dotenv = settings.connection.get("export_dotenv").and_then(toml::Value::as_bool);
-    if export_dotenv.is_none() {
-        problems.extend(override_warnings(settings, target, context.variables));
-    }
 
     // The additions are the variables that a child process would not inherit.
     let environment = match export_dotenv {
         Some(false) => context.variables.without_dotenv().additions(),
-        Some(true) | None => context.variables.additions(),
+        Some(true) => context.variables.additions(),
+        None => {
+            let mut environment = context.variables.additions();
+            for (file, names) in overridden_variables(settings, context.variables) {
+                environment.retain(|name, _| !names.contains(name));
+                problems.push(withheld_advice(target, file, names));
+            }
+            environment
+        }
     };
     settings.options.insert("environment".into(), environment.into());
 
@@ -53,30 +58,28 @@ pub(super) fn complete_settings(
     settings.options.insert("has_default_ordering".into(), has_default_ordering.into());
 }
 
-/// One warning for each of the application's files in which `.env` overrides a value.
-fn override_warnings(settings: &SinkSettings, target: &TargetSpec, variables: &VariableSources) -> Vec<ConfigProblem> {
+/// The application's files that give variables of `.env` another value, each with the names of those variables.
+fn overridden_variables(settings: &SinkSettings, variables: &VariableSources) -> Vec<(&'static str, BTreeSet<String>)> {
     let cwd = settings.connection.get("cwd").and_then(toml::Value::as_str).unwrap_or_default();
     let directories = BTreeSet::from([settings.base_dir.clone(), settings.base_dir.join(cwd)]);
     let is_set_in_connection =
         |name: &String| settings.connection.get("env").is_some_and(|env| env.get(name).is_some());
 
-    let mut warnings = Vec::new();
-    for file in FRAMEWORK_FILES {
-        let overridden_names: BTreeSet<String> = directories
+    let overridden_in = |file| {
+        let names: BTreeSet<String> = directories
             .iter()
             .flat_map(|directory| variables.overridden_by_dotenv(&directory.join(file)))
             .filter(|name| !is_set_in_connection(name))
             .collect();
-        if overridden_names.is_empty() {
-            continue;
-        }
+        (!names.is_empty()).then_some((file, names))
+    };
+    FRAMEWORK_FILES.into_iter().filter_map(overridden_in).collect()
+}
 
-        let names = Vec::from_iter(overridden_names).join(", ");
-        let message = format!("{}: the handler gets {names} from .env, although {file} has another value", target.path);
-        let hint = format!(
-            "set connection.export_dotenv = false if the handler loads {file} itself, or true to keep the values of .env"
-        );
-        warnings.push(ConfigProblem::advice(&target.path, message).at(target.span.clone()).hint(hint));
-    }
-    warnings
+fn withheld_advice(target: &TargetSpec, file: &str, names: BTreeSet<String>) -> ConfigProblem {
+    let names = Vec::from_iter(names).join(", ");
+    let message =
+        format!("{}: the handler does not get {names} from .env, because {file} has another value", target.path);
+    let hint = "set connection.export_dotenv = false if the handler loads the files itself, or true to give it the values of .env";
+    ConfigProblem::advice(&target.path, message).at(target.span.clone()).hint(hint)
 }

@@ -79,10 +79,10 @@ enum ClaimedWorkOutcome {
 pub(super) async fn run(claim: &InboxClaimCommand) -> Result<(), CommandError> {
     let (scope, id) = (Scope::new(claim.scope.as_str())?, MessageId::new(claim.id.as_str())?);
     if claim.lacks_announced_command() {
-        crate::report::warning(
-            "no command follows `--`, so the claim is committed although nothing has handled the message",
-            "give the command after `--`, or remove `--`; `inbox forget` lets the message be handled again",
-        );
+        return Err(CommandError::user(
+            "no command follows `--`, so the message was not claimed",
+            "give the command after `--`, or remove `--` to claim without one",
+        ));
     }
     let inbox = claim.place.inbox()?;
     let database = InboxConnection::open(&claim.place.url).await?;

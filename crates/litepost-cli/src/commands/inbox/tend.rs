@@ -60,14 +60,14 @@ pub(super) struct InboxCleanCommand {
     #[command(flatten)]
     place: InboxArgs,
     /// How long a marker is kept: 30d, 12h
-    #[arg(long, value_name = "TIME", value_parser = TimeArg::parse)]
-    retention: TimeArg,
+    #[arg(long, value_name = "TIME", value_parser = parse_time)]
+    retention: Duration,
     /// Longest time after which a message can be redelivered, including replays and backfills
-    #[arg(long, value_name = "TIME", value_parser = TimeArg::parse)]
-    redelivery: TimeArg,
+    #[arg(long, value_name = "TIME", value_parser = parse_time)]
+    redelivery: Duration,
     /// Longest normal idle time of a consumer; longer gaps count as downtime, during which markers do not age
-    #[arg(long, value_name = "TIME", value_parser = TimeArg::parse, default_value = "0s")]
-    downtime: TimeArg,
+    #[arg(long, value_name = "TIME", value_parser = parse_time, default_value = "0s")]
+    downtime: Duration,
     /// Markers per transaction
     #[arg(long, value_name = "N", default_value_t = 1_000)]
     batch: u32,
@@ -79,32 +79,17 @@ pub(super) struct InboxCleanCommand {
     json: bool,
 }
 
-/// A duration on the command line. A number without a unit is seconds.
-#[derive(Clone, Copy, Debug)]
-struct TimeArg {
-    duration: Duration,
-    has_unit: bool,
-}
-
-impl TimeArg {
-    /// A smaller number without a unit was probably meant as days or hours.
+/// Reads a duration. A number without a unit is seconds, unless it is so small that days or hours were probably meant.
+fn parse_time(text: &str) -> Result<Duration, String> {
     const LIKELY_SECONDS_MIN: Duration = Duration::from_secs(1_000);
 
-    fn parse(text: &str) -> Result<Self, String> {
-        Ok(Self { duration: crate::flags::parse_seconds(text)?, has_unit: crate::flags::parse_age_ms(text).is_ok() })
+    let duration = crate::flags::parse_seconds(text)?;
+    let has_unit = crate::flags::parse_age_ms(text).is_ok();
+    if !has_unit && !duration.is_zero() && duration < LIKELY_SECONDS_MIN {
+        let number = duration.as_secs_f64();
+        return Err(format!("it has no unit; write {number}d for days, or {number}s for seconds"));
     }
-
-    fn warn_of_missing_unit(self, flag: &str) {
-        if !self.has_unit && !self.duration.is_zero() && self.duration < Self::LIKELY_SECONDS_MIN {
-            let number = self.duration.as_secs_f64();
-            crate::report::warning(
-                &format!("{flag} {number} has no unit, and is taken as seconds"),
-                &format!(
-                    "write {number}d for days or {number}s for seconds; a message whose marker is deleted can be handled again"
-                ),
-            );
-        }
-    }
+    Ok(duration)
 }
 
 /// Delete markers by name.
@@ -198,13 +183,9 @@ pub(super) async fn status(status: &InboxStatusCommand) -> Result<(), CommandErr
 }
 
 pub(super) async fn clean(clean: &InboxCleanCommand) -> Result<(), CommandError> {
-    clean.retention.warn_of_missing_unit("--retention");
-    clean.redelivery.warn_of_missing_unit("--redelivery");
-    clean.downtime.warn_of_missing_unit("--downtime");
-
     let inbox = clean.place.inbox()?;
-    let horizon = RedeliveryHorizon::new(clean.redelivery.duration, clean.downtime.duration);
-    let mut cleaner = Cleaner::new(&inbox, clean.retention.duration, horizon)?.batch_size(clean.batch)?;
+    let horizon = RedeliveryHorizon::new(clean.redelivery, clean.downtime);
+    let mut cleaner = Cleaner::new(&inbox, clean.retention, horizon)?.batch_size(clean.batch)?;
     let mut database = InboxConnection::open(&clean.place.url).await?;
     if clean.dry_run {
         let plan = on!(&mut database, connection => cleaner.plan(&mut *connection).await)?;

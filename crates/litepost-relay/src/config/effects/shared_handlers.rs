@@ -1,30 +1,49 @@
-//! Warns of two sinks that give the same events to the same handler, which then runs each of them twice.
+//! Refuses two sinks that give the same events to the same handler, which would run each of them twice.
 
 use std::path::{Component, Path};
 
-use super::Finding;
 use crate::config::problem::ConfigProblem;
 use crate::config::reader::TomlNode;
 use crate::config::resolve::{App, Destination};
 use crate::config::spec::{AppSpec, TargetSpec};
 
-/// One warning for each sink that overlaps with an earlier one.
-pub(super) fn advice(spec: &AppSpec, app: &App) -> Vec<ConfigProblem> {
+/// One error for each sink that overlaps with an earlier one.
+pub(super) fn errors(spec: &AppSpec, app: &App) -> Vec<ConfigProblem> {
     let sinks = spec.targets.iter().zip(&app.destinations);
     let handlers = sinks.filter(|(_, destination)| destination.kind.name == "handler");
     let handlers: Vec<_> = handlers.map(|(target, destination)| HandlerSink { target, destination }).collect();
 
-    let warnings = handlers.iter().enumerate().filter_map(|(index, sink)| {
+    let errors = handlers.iter().enumerate().filter_map(|(index, sink)| {
         let earlier =
             handlers[..index].iter().find(|earlier| earlier.has_handler_of(sink) && earlier.overlaps(sink))?;
-        let predicate = format!(
-            "has the same handler as {}, and their topics overlap, so it runs twice for such an event",
+        let path = &sink.target.path;
+        let message = format!(
+            "{path} has the same handler as {}, and their topics overlap, so it would run twice for such an event",
             earlier.target.path
         );
-        let hint = "give each of them its own `topics`; a sink without that key takes every topic";
-        Some(Finding::new(predicate, hint).at(&sink.target.path, sink.target.span.clone()))
+        let hint = format!("{}; to run it twice on purpose, give them different connection.env", edit(earlier, sink));
+        Some(ConfigProblem::error(path, message).at(sink.target.span.clone()).hint(hint))
     });
-    warnings.collect()
+    errors.collect()
+}
+
+/// The change of `topics` that separates two sinks.
+fn edit(earlier: &HandlerSink<'_>, later: &HandlerSink<'_>) -> String {
+    const DEFAULT_JOB_TOPIC: &str = "jobs";
+
+    let takes_all = |sink: &HandlerSink<'_>| sink.destination.topics.iter().any(|pattern| pattern == "*");
+    let (wide, narrow) = if takes_all(earlier) { (earlier, later) } else { (later, earlier) };
+    if !takes_all(wide) {
+        let shared = wide.destination.topics.iter().filter(|pattern| narrow.takes_some_of(pattern));
+        return format!("take {:?} from only one of them", Vec::from_iter(shared));
+    }
+
+    let path = &wide.target.path;
+    if narrow.takes_some_of(DEFAULT_JOB_TOPIC) {
+        format!("{path} takes every topic; list its own in `topics`")
+    } else {
+        format!("in [{path}], write topics = [\"{DEFAULT_JOB_TOPIC}\"], with any other topics that it serves")
+    }
 }
 
 struct HandlerSink<'a> {
@@ -35,7 +54,7 @@ struct HandlerSink<'a> {
 impl HandlerSink<'_> {
     fn has_handler_of(&self, other: &Self) -> bool {
         let is_same = |key| self.connection_value(key) == other.connection_value(key);
-        ["python", "node", "command"].into_iter().all(is_same) && self.directory() == other.directory()
+        ["python", "node", "command", "env"].into_iter().all(is_same) && self.directory() == other.directory()
     }
 
     /// Sinks with different conditions are taken to divide the events between them.
@@ -43,9 +62,11 @@ impl HandlerSink<'_> {
         let conditions = [self.conditions(), other.conditions()];
         let is_divided = conditions[0] != conditions[1] && conditions.iter().all(Option::is_some);
 
-        let other_topics = &other.destination.topics;
-        let shares_topic = |pattern: &String| other_topics.iter().any(|other| patterns_overlap(pattern, other));
-        !is_divided && self.destination.topics.iter().any(shares_topic)
+        !is_divided && self.destination.topics.iter().any(|pattern| other.takes_some_of(pattern))
+    }
+
+    fn takes_some_of(&self, pattern: &str) -> bool {
+        self.destination.topics.iter().any(|own_pattern| patterns_overlap(own_pattern, pattern))
     }
 
     /// Its `headers` and `where`, unless it has neither.
