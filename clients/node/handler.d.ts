@@ -9,6 +9,7 @@ export interface Event<Payload = unknown> {
   /** Parsed JSON, a string for other text, or a Buffer. */
   payload: Payload;
   headers: Record<string, unknown>;
+  /** Beyond `Number.MAX_SAFE_INTEGER`, it arrives as a string of its digits. */
   version: number | null;
   source: string | null;
   /** Milliseconds since the Unix epoch. */

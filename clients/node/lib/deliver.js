@@ -5,7 +5,8 @@
 const util = require("node:util");
 const { run } = require("./drivers.js");
 const { LitepostError } = require("./errors.js");
-const { checkResult, outcomeOf } = require("./handler-result.js");
+const { checkResult, finishWork, outcomeOf } = require("./handler-result.js");
+const { servingHandler } = require("./jobs.js");
 const { readEvents } = require("./testing.js");
 const { checkOptions, text } = require("./values.js");
 
@@ -56,13 +57,22 @@ async function pending(db, topics, now) {
 }
 
 /**
+ * As in a relay's message, a version that a Number cannot hold is a string.
+ * @param {Pick<StoredEvent, "version">} stored
+ * @returns {any}
+ */
+function versionOf({ version }) {
+  return typeof version === "bigint" ? String(version) : version;
+}
+
+/**
  * The argument that a relay would pass.
  * @param {StoredEvent} stored
  * @returns {import("../handler.js").Event}
  */
 function handlerEvent({ id, seq, topic, key, type, source, ...stored }) {
   const payload = stored.json === undefined ? stored.payload : structuredClone(stored.json);
-  const [headers, version] = [stored.headers ?? {}, stored.version === null ? null : Number(stored.version)];
+  const [headers, version] = [stored.headers ?? {}, versionOf(stored)];
   const event = { id, seq, topic, key, type, payload, headers, version, source, createdAt: Number(stored.createdAt) };
   return Object.defineProperties(event, { attempt: { value: 1 }, signal: { value: new AbortController().signal } });
 }
@@ -82,6 +92,7 @@ async function deliver(db, handler, options = {}) {
   const parts = text(options.topic ?? "*", "topic").split("*");
   const topics = new RegExp(`^${parts.map((part) => part.replace(/[\\^$.+?()[\]{}|]/g, "\\$&")).join(".*")}$`, "s");
   const read = () => pending(db, topics, Math.max(Number(options.now ?? 0), Date.now()));
+  const serve = servingHandler(handler);
   const delivered = [];
   let events = await read();
   for (let rounds = events.length + ROUNDS_MAX; events.length > 0; events = await read()) {
@@ -90,7 +101,7 @@ async function deliver(db, handler, options = {}) {
       // An earlier call may have cancelled a scheduled event, or enqueued one that precedes it.
       if (at > 0 && Number(event.deliverAfter ?? 0) > Date.now()) break;
       try {
-        checkResult(await handler(handlerEvent(event)));
+        checkResult(await finishWork(serve(handlerEvent(event))));
       } catch (error) {
         if (outcomeOf(error) === "permanent") await run(db, markDone(event.seq));
         throw error;

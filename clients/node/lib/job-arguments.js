@@ -1,6 +1,8 @@
 // Writes a job's arguments as JSON.
-// Invariant: `JSON.parse` gives equal values back, or a TypeError names the argument. No message quotes a value.
+// Invariant: the job gets equal values, or a TypeError names the argument. No message quotes a value.
 "use strict";
+
+const { isUnsafeInteger } = require("./json-numbers.js");
 
 /**
  * Decided by the depth of the prototype chain, because a test runner may have an `Object` of its own.
@@ -62,6 +64,8 @@ function write(value, refusal, parents) {
   if (typeof value === "string" && !value.isWellFormed()) throw refusal("a string with a lone surrogate");
   // `JSON.stringify` would drop the sign.
   if (Object.is(value, -0)) return "-0.0";
+  // Its digits would arrive as a string.
+  if (isUnsafeInteger(value)) return value.toExponential();
   if (value === null || typeof value === "string" || typeof value === "boolean" || Number.isFinite(value)) {
     return JSON.stringify(value);
   }

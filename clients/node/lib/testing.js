@@ -3,6 +3,7 @@
 
 const { run } = require("./drivers.js");
 const { LitepostError } = require("./errors.js");
+const { parseJson } = require("./json-numbers.js");
 const { checkOptions, integer, text } = require("./values.js");
 
 /** @typedef {import("../testing.js").StoredEvent} StoredEvent */
@@ -13,7 +14,7 @@ const { checkOptions, integer, text } = require("./values.js");
  */
 function parsed(payload) {
   try {
-    return typeof payload === "string" ? JSON.parse(payload) : undefined;
+    return typeof payload === "string" ? parseJson(payload) : undefined;
   } catch {
     return undefined;
   }
@@ -44,7 +45,7 @@ function storedEvent(row) {
     type: row.type,
     payload: typeof row.payload === "string" ? row.payload : Buffer.from(row.payload),
     json: parsed(row.payload),
-    headers: JSON.parse(row.headers),
+    headers: row.headers === null ? null : parseJson(row.headers),
     version: integer(row.version),
     dedupKey: row.dedup_key,
     source: row.source,

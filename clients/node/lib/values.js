@@ -2,6 +2,7 @@
 "use strict";
 
 const { types } = require("node:util");
+const { isUnsafeInteger, rawNumber } = require("./json-numbers.js");
 
 const YEAR_2000_MS = 946_684_800_000;
 
@@ -86,23 +87,23 @@ function time(value, what) {
   if (typeof value === "number" && isBefore2000(value)) {
     const problem = `${what}: ${value} is a time before the year 2000, because a number counts from the Unix epoch`;
     const example = `${what}: new Date(Date.now() + 3_600_000)`;
-    warnOnce(`${what} before 2000`, `${problem}; for an hour from now, write ${example}`);
+    throw new TypeError(`${problem}; for an hour from now, write ${example}`);
   }
   return ms;
 }
 
 /**
- * For a job, whose other queues take a delay in milliseconds. `time` warns of smaller numbers.
+ * For a job, whose other queues take a delay in milliseconds. `time` refuses smaller numbers.
  * @param {unknown} value
  * @param {string} what
  * @returns {void}
  */
-function warnOfUnixSeconds(value, what) {
+function refuseUnixSeconds(value, what) {
   if (typeof value !== "number" || !(value >= 1e9 && value < 1e11)) return;
 
-  const problem = `${what}: ${value} is read as seconds since the Unix epoch, not as a delay`;
+  const problem = `${what}: ${value} would be read as seconds since the Unix epoch, not as a delay`;
   const example = `${what}: new Date(Date.now() + 14 * 86_400_000)`;
-  warnOnce(`${what} in seconds`, `${problem}; pass a Date, such as ${example} for two weeks from now`);
+  throw new TypeError(`${problem}; pass a Date, such as ${example} for two weeks from now`);
 }
 
 /**
@@ -154,7 +155,8 @@ function json(document, what) {
       throw new TypeError(`${what}: ${place} is ${problem}`);
     }
     text(name, `${what}: a property name`);
-    return typeof value === "bigint" ? Number(value) : value;
+    if (typeof value === "bigint") return Number(value);
+    return isUnsafeInteger(value) ? rawNumber(value) : value;
   };
   return JSON.stringify(document, replacer);
 }
@@ -180,4 +182,4 @@ function headers(value) {
   return json(value, "headers");
 }
 
-module.exports = { checkOptions, digits, headers, integer, payload, text, time, warnOfUnixSeconds, warnOnce };
+module.exports = { checkOptions, digits, headers, integer, payload, refuseUnixSeconds, text, time, warnOnce };

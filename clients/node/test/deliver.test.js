@@ -25,7 +25,7 @@ for (const driver of drivers) {
       await app.add("orders", payload);
     }
     await app.add("orders", {}, { key: 7, type: "T", headers: { h: 1 }, version: 3, source: "s" });
-    await app.add("orders", "expired", { expiresAt: 1 });
+    await app.add("orders", "expired", { expiresAt: new Date(1) });
     await app.add("orders", "later", { deliverAfter: Date.now() + HOUR });
     const show = (event) => require("node:util").inspect([event, event.attempt, event.signal.aborted], { depth: 9 });
     let seen = "";

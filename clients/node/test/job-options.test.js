@@ -79,16 +79,13 @@ test("wrong options are refused at the definition", () => {
   }
 });
 
-test("a job's time gets a warning for a number that is read as seconds", (t) => {
-  const warnings = t.mock.method(process, "emitWarning", nothing).mock;
+test("a job's time is refused if it would be read as seconds", () => {
   const jobs = defineJobs({ work: nothing });
   for (const time of [0, Date.now(), new Date(2e9)]) jobs.insertStatement("work", {}, { deliverAfter: time });
-  assert.equal(warnings.callCount(), 0);
 
-  for (const days of [14, 30]) jobs.insertStatement("work", {}, { deliverAfter: days * 86_400_000 });
-  jobs.insertStatement("work", {}, { expiresAt: 1e11 - 1 });
-  const options = warnings.calls.map((call) => /^(\w+): \d+ is read as seconds/.exec(call.arguments[0])[1]);
-  assert.deepEqual(options, ["deliverAfter", "expiresAt"]);
+  for (const options of [{ deliverAfter: 14 * 86_400_000 }, { deliverAfter: 60 }, { expiresAt: 1e11 - 1 }]) {
+    assert.throws(() => jobs.insertStatement("work", {}, options), /new Date\(Date.now\(\) \+/);
+  }
 });
 
 test("own retries apply to every failure and keep its error, also behind a wrapper", async (t) => {
@@ -134,7 +131,10 @@ test("options do not apply to a handler that runs other jobs", async (t) => {
   assert.equal(app.read("calls"), "index mail index mail ");
 });
 
-test("one job as the handler gets a warning", async (t) => {
-  assert.match(await shop(t, "mail").litepost("check", "--connect"), /the handler is one job/);
-  assert.doesNotMatch(await shop(t, "copy").litepost("check", "--connect"), /the handler is one job/);
+test("one job as the handler serves its whole set", async (t) => {
+  const app = shop(t, "mail");
+  insert(app, ["index", "mail"], "7");
+
+  await app.litepost("run", "--until-idle");
+  assert.equal(app.read("calls"), "index mail ");
 });

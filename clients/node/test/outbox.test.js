@@ -158,17 +158,16 @@ test("an empty dedupKey is absent", () => {
   assert.deepEqual(insertStatement("t", "x", { dedupKey: "" }), insertStatement("t", "x"));
 });
 
-test("a number before the year 2000 is accepted, with one warning for each option", (t) => {
-  const warnings = t.mock.method(process, "emitWarning", () => {}).mock;
+test("a number before the year 2000 is refused", () => {
   const year2000 = Date.UTC(2000, 0);
-  // From 1e9 on, the SQL contract reads Unix seconds.
-  for (const time of [-1, 0, 1e9, 1e11 - 1, year2000, 1.8e15, new Date(1)]) {
-    insertStatement("t", "x", { deliverAfter: time, expiresAt: time });
-  }
-  assert.equal(warnings.callCount(), 0);
+  for (const option of ["deliverAfter", "expiresAt"]) {
+    // From 1e9 on, the SQL contract reads Unix seconds.
+    for (const time of [-1, 0, 1e9, 1e11 - 1, year2000, 1.8e15, new Date(1)]) {
+      insertStatement("t", "x", { [option]: time });
+    }
 
-  assert.equal(insertStatement("t", "x", { deliverAfter: 3_600_000 }).args.at(-1), 3_600_000);
-  insertStatement("t", "x", { deliverAfter: 1, expiresAt: year2000 - 1, dialect: "postgres" });
-  const examples = warnings.calls.map((call) => /(\w+): new Date\(Date.now\(\) \+/.exec(call.arguments[0])[1]);
-  assert.deepEqual(examples, ["deliverAfter", "expiresAt"]);
+    for (const time of [1, 3_600_000, 1e11, year2000 - 1]) {
+      assert.throws(() => insertStatement("t", "x", { [option]: time }), new RegExp(`write ${option}: new Date`));
+    }
+  }
 });
