@@ -14,6 +14,7 @@ from test_handler_jobs import SHARED, jobs  # noqa: F401
 
 HANDLERS = """
 import asyncio
+from concurrent.futures import ThreadPoolExecutor
 from litepost.handler import Permanent, Retry, Unavailable
 
 async def job(name):
@@ -30,6 +31,11 @@ async def failing():
 async def start(make):
     return make()
 
+def steps(name):
+    yield
+    with open("calls", "a") as calls:
+        print("ran", name, file=calls)
+
 class Client:
     def __await__(self):
         raise AssertionError("a client that connects when it is awaited is no job")
@@ -38,8 +44,15 @@ def work(event):
     match event.key:
         case "coroutine": return job(event.key)
         case "nested": return returning(returning(job(event.key)))
-        case "task": return start(lambda: asyncio.create_task(asyncio.sleep(600)))
-        case "future": return start(asyncio.Future)
+        case "task": return start(lambda: asyncio.create_task(job(event.key)))
+        case "future": return ThreadPoolExecutor().submit(asyncio.run, job(event.key))
+        case "coroutines": return [None, job(event.key)]
+        case "generator": return steps(event.key)
+        case "iterator": return iter(int, 1)
+        case "failing gather": return start(lambda: asyncio.gather(failing()))
+        case "failing future": return ThreadPoolExecutor().submit({}.pop, "")
+        case "failing generator": return ({}[name] for name in "a")
+        case "failing coroutines": return (returning(1), failing())
         case "client": return returning(Client())
         case "list": return [Permanent()]
         case "exception": return ValueError()
@@ -57,15 +70,17 @@ def work_batch(events):
     results = [work(event) for event in events]
     return next((result for result in results if isinstance(result, Permanent)), results)
 """
-DELIVERED = ["coroutine", "nested", "task", "future", "client", "list", "exception", "false"]
-FAILED = {"failing": KeyError, "permanent": Permanent, "class": Permanent, "retry": Retry}
+RUN = ["coroutine", "coroutines", "future", "generator", "nested", "task"]
+DELIVERED = [*RUN, "iterator", "client", "list", "exception", "false"]
+FAILING = ["failing", "failing gather", "failing future", "failing generator", "failing coroutines"]
+FAILED = {**dict.fromkeys(FAILING, KeyError), "permanent": Permanent, "class": Permanent, "retry": Retry}
 
 functions = pytest.mark.parametrize("function", ["work", "work_async"])
 
 
 @functions
 @pytest.mark.parametrize("processes", ["", SHARED])
-def test_the_relay_awaits_a_returned_coroutine_and_raises_a_returned_error(jobs, function, processes):
+def test_the_relay_finishes_returned_work_and_raises_a_returned_error(jobs, function, processes):
     (jobs.folder / "jobs.py").write_text(HANDLERS)
     jobs.configure("max_attempts = 1", "concurrency = 2", processes, function=function)
     for key in [*DELIVERED, *FAILED]:
@@ -73,8 +88,9 @@ def test_the_relay_awaits_a_returned_coroutine_and_raises_a_returned_error(jobs,
 
     jobs.cli("run", "--until-idle")
     assert jobs.delivered() == len(DELIVERED)
-    assert sorted(jobs.keys("ran")) == ["coroutine", "nested"]
-    assert [code for _, code, _ in jobs.dead()] == ["KeyError", "Permanent", "Permanent", "retry_requested"]
+    assert sorted(jobs.keys("ran")) == RUN
+    codes = {key: "retry_requested" if error is Retry else error.__name__ for key, error in FAILED.items()}
+    assert {key: code for key, code, _ in jobs.dead()} == codes
 
     jobs.enqueue("unavailable")
     assert "the mail API is down" in jobs.cli("run", "--until-idle")
@@ -100,7 +116,7 @@ def test_deliver_follows_the_same_rules(jobs, path, function, monkeypatch):
         jobs.enqueue(key)
 
     assert [event.key for event in testing.deliver(path, handler)] == DELIVERED
-    assert jobs.keys("ran") == ["coroutine", "nested"]
+    assert jobs.keys("ran") == RUN
 
     for key, error in {**FAILED, "unavailable": Unavailable}.items():
         jobs.enqueue(key)

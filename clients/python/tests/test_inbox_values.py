@@ -22,8 +22,9 @@ def test_a_recorded_text_or_number_comes_back_as_its_text(conn, result, expected
 @pytest.mark.filterwarnings("error::UserWarning")
 def test_postgresql_is_a_dialect_and_an_unknown_one_gets_a_warning():
     inbox = Inbox()
-    assert inbox.schema("postgresql") == inbox.schema("postgres")
+    assert inbox.schema("postgresql") == inbox.schema("pg") == inbox.schema("postgres")
+    assert inbox.schema("mariadb") == inbox.schema("mysql")
 
-    with pytest.warns(UserWarning, match="unknown dialect 'pg'") as caught:
-        assert inbox.schema("pg") == inbox.schema("sqlite")
+    with pytest.warns(UserWarning, match="unknown dialect 'sqlite3'") as caught:
+        assert inbox.schema("sqlite3") == inbox.schema("sqlite")
     assert caught[0].filename == __file__

@@ -201,9 +201,17 @@ def test_options_do_not_apply_to_a_handler_that_runs_other_jobs(site):
     assert site.log().count("retries and uniqueness are ignored") == 1
 
 
-def test_one_job_as_the_handler_gets_a_warning(site):
-    (site.folder / "jobs.py").write_text(JOBS)
-    for function, is_warned in [("mail", True), ("jobs", False)]:
-        site.configure("ordering = 'keyed'", function=function)
+def test_one_job_as_the_handler_serves_its_whole_set(site):
+    start(site, [["index", None, {"row": 1}]], function="mail")
+    until(lambda: site.delivered() == 1)
 
-        assert ("the handler is one job" in site.cli("check", "--connect")) == is_warned
+    assert (site.keys("index"), site.calls("mail")) == (["1"], [])
+
+
+def test_a_handler_that_is_a_job_of_two_sets_is_refused(path):
+    def mail(): ...
+
+    sets = [litepost.Jobs(), litepost.Jobs()]
+    first, _ = (jobs.job(mail) for jobs in sets)
+    with pytest.raises(TypeError, match="several sets"):
+        testing.deliver(path, first)

@@ -1,6 +1,7 @@
-"""The warning for events in a SQLAlchemy transaction that ends with neither a commit nor a rollback."""
+"""The error or warning for events in a SQLAlchemy transaction that ends with neither a commit nor a rollback."""
 
 import asyncio
+import contextlib
 import gc
 import inspect
 import subprocess
@@ -61,14 +62,15 @@ def stored(engine):
 
 
 def closed_session(engine):
-    with Session(engine) as session:
+    with pytest.raises(litepost.NoTransaction), Session(engine) as session:
         enqueue(session)
 
 
 def removed_scoped_session(engine):
     session = scoped_session(sessionmaker(engine))
     enqueue(session)
-    session.remove()
+    with pytest.raises(litepost.NoTransaction):
+        session.remove()
 
 
 def closed_connection(engine):
@@ -270,7 +272,7 @@ def test_a_transaction_that_is_ended_on_purpose_is_not_reported(engine, logged, 
 
 
 def test_each_line_and_each_kind_of_enqueue_is_reported(engine, logged):
-    with Session(engine) as session:
+    with pytest.raises(litepost.NoTransaction), Session(engine) as session:
         session.connection()
         litepost.enqueue(session, "one", "secret")
         litepost.enqueue_many(session, [litepost.Event("many", "secret")])
@@ -284,11 +286,12 @@ def test_each_line_and_each_kind_of_enqueue_is_reported(engine, logged):
 def test_an_asynchronous_session_is_watched_too(async_url, logged, ending, count):
     async def request():
         engine = create_async_engine(async_url)
-        async with AsyncSession(engine) as session:
-            await session.connection()
-            await export.aenqueue(session)
-            await aio.enqueue(session, "orders", "x")
-            await getattr(session, ending)()
+        with pytest.raises(litepost.NoTransaction) if count else contextlib.nullcontext():
+            async with AsyncSession(engine) as session:
+                await session.connection()
+                await export.aenqueue(session)
+                await aio.enqueue(session, "orders", "x")
+                await getattr(session, ending)()
         await engine.dispose()
 
     asyncio.run(request())

@@ -11,7 +11,7 @@ import inspect
 import json
 import re
 import sys
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from typing import Any
@@ -20,7 +20,8 @@ from . import _migration
 from ._async_engine import accept_async_engine
 from ._database import Source, opened
 from ._greenlet import is_in_greenlet
-from ._handler_result import await_result, check_result
+from ._handler_result import await_result, check_result, run_generator
+from ._jobs import serving_handler
 from ._postgres import schema as postgres_schema
 from ._postgres.source import apply, is_postgres
 from ._postgres.steps import Steps, query
@@ -135,12 +136,12 @@ class Caller:
     def __init__(self, handler: Callable[[Event], object]) -> None:
         if inspect.isgeneratorfunction(handler) or inspect.isasyncgenfunction(handler):
             raise TypeError("a generator cannot be a handler")
-        self._handler = handler
+        self._handler = serving_handler(handler)
         self._loop: asyncio.AbstractEventLoop | None = None
 
     def call(self, event: Event) -> None:
         """Raises what the handler raises, or the error that it returns."""
-        result = self._handler(event)
+        result = run_generator(self._handler(event))
         if check_result(result):
             self._wait(result)
 
@@ -149,7 +150,7 @@ class Caller:
         if self._loop:
             self._loop.close()
 
-    def _wait(self, result: Awaitable[object]) -> None:
+    def _wait(self, result: object) -> None:
         if is_in_greenlet():
             # The handler may use the test's engine, whose connections belong to the test's event loop.
             importlib.import_module("sqlalchemy.util").await_only(await_result(result))

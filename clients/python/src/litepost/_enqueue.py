@@ -13,7 +13,7 @@ from uuid import UUID
 from ._caller import SourceLine, caller_line
 from ._postgres import enqueue as postgres
 from ._postgres import steps
-from ._uncommitted import watch
+from ._uncommitted import reading_session, watch
 from .connections import Connection, Runner, require_transaction_before_reload, runner_and_sqlalchemy_connection
 from .errors import translate
 from .event import (
@@ -110,20 +110,22 @@ def enqueue_many(conn: Connection, events: Iterable[Event]) -> list[Enqueued]:
 
 def _write_watched(conn: Connection, row: Row) -> Enqueued:
     run, sqlalchemy_connection = runner_and_sqlalchemy_connection(conn)
+    session = None if sqlalchemy_connection is None else reading_session(conn, sqlalchemy_connection)
     result = write(run, row)
     if sqlalchemy_connection is not None and not result.duplicate:
-        watch(sqlalchemy_connection, caller_line(), row)
+        watch(sqlalchemy_connection, caller_line(), row, session)
     return result
 
 
 def write_many_watched(conn: Connection, rows: list[Row], line: SourceLine) -> list[Enqueued]:
     """Writes rows. A warning names ``line`` if they are in a SQLAlchemy transaction that nobody ends."""
     run, sqlalchemy_connection = runner_and_sqlalchemy_connection(conn)
+    session = None if sqlalchemy_connection is None else reading_session(conn, sqlalchemy_connection)
     results = write_many(run, rows)
     if sqlalchemy_connection is not None:
         for row, result in zip(rows, results, strict=True):
             if not result.duplicate:
-                watch(sqlalchemy_connection, line, row)
+                watch(sqlalchemy_connection, line, row, session)
     return results
 
 

@@ -15,7 +15,6 @@ from enum import Enum
 from typing import Any, ClassVar, Literal, NamedTuple, Protocol, TypeAlias, cast
 from uuid import UUID
 
-from ._caller import warn_caller
 from ._json import dumps, is_record
 from .errors import EventRefused
 from .statement import STATEMENT_TYPE, Args, check_text, encode_statement
@@ -285,7 +284,7 @@ def _time(value: Any, what: str, now_ms: int) -> int:
         return (since.days * 86_400 + since.seconds) * 1000 + since.microseconds // 1000
     if isinstance(value, int) and not isinstance(value, bool):
         if 0 < value < _YEAR_2000_MS and not _SECONDS_MIN <= value <= _SECONDS_MAX:
-            warn_caller(
+            raise ValueError(
                 f"{what} is a time before the year 2000, because a number counts from the Unix epoch; "
                 f"for an hour from now, write {what}=timedelta(hours=1)"
             )

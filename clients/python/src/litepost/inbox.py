@@ -183,11 +183,8 @@ class Inbox:
 
     def schema_statements(self, dialect: Dialect | Literal["postgresql"]) -> list[str]:
         """The statements of ``schema``, for drivers and tools that execute one at a time."""
-        if dialect == "postgresql":
-            dialect = "postgres"
-        elif dialect not in get_args(Dialect):
-            warn_caller(f"unknown dialect {dialect!r}, so this is SQLite's DDL; write 'sqlite', 'postgres' or 'mysql'")
-            dialect = "sqlite"
+        if dialect not in get_args(Dialect):
+            dialect = _dialect_named(dialect)
         return sql.schema(self._table, dialect)
 
     def claim(self, conn: Any, scope: str, message_id: str, *, digest: bytes | None = None) -> bool:
@@ -329,3 +326,14 @@ class Inbox:
     def _key(dialect: Dialect, scope: str, message_id: str) -> tuple[Any, ...]:
         key = (_key("scope", scope), _key("message id", message_id))
         return tuple(part.encode().hex() for part in key) if dialect == "mysql" else key
+
+
+def _dialect_named(name: object) -> Dialect:
+    """Reads the name of a database or a driver."""
+    text = str(name).lower()
+    if text == "pg" or any(part in text for part in ("postgres", "psycopg", "asyncpg")):
+        return "postgres"
+    if "mysql" in text or "mariadb" in text:
+        return "mysql"
+    warn_caller(f"unknown dialect {name!r}, so this is SQLite's DDL; write 'sqlite', 'postgres' or 'mysql'")
+    return "sqlite"

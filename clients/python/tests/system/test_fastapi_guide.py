@@ -3,14 +3,25 @@
 import litepost
 from guides import Project
 
+ENQUEUE_AFTER_COMMIT = """
+@app.post("/late")
+async def enqueue_late(session: RequestSession):
+    await session.get(Order, 1)
+    await send_receipt.aenqueue(session, 1)
+"""
+
 
 def test_the_guide(tmp_path, program):
     project = Project("fastapi", tmp_path, program)
     blocks = project.blocks
+    (tmp_path / "main.py").write_text(blocks["main.py"] + ENQUEUE_AFTER_COMMIT)
 
     with project.serve(blocks["develop"], "startup complete") as wait_for:
         project.shell(blocks["order"])
         wait_for("receipt from shop@example.com to ada@example.com")
+
+        assert "Internal Server Error" in project.shell(blocks["order"].replace("orders", "late").replace("--fail", ""))
+        wait_for("NoTransaction")
     assert "1 passed" in project.shell(blocks["test"])
 
     database = tmp_path / "production.db"

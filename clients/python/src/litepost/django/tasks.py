@@ -22,7 +22,7 @@ from django.db import DEFAULT_DB_ALIAS, connections, transaction
 from django.utils.module_loading import import_string
 from django.utils.timezone import get_default_timezone, is_naive, make_aware, make_naive, now
 
-from .._handler_result import await_result, check_result
+from .._handler_result import await_result, check_result, run_generator
 from ..event import make_id
 from ..handler import Event, Permanent
 from . import enqueue
@@ -124,7 +124,7 @@ class _Attempt:
     def run(self) -> Awaitable[None] | None:
         self._start()
         try:
-            value = self._call()
+            value = run_generator(self._call())
             if check_result(value):
                 return self._finish(lambda: value)
         except BaseException as error:
@@ -138,9 +138,9 @@ class _Attempt:
         await sync_to_async(self._start)()
         await self._finish(self._call)
 
-    async def _finish(self, get_awaitable: Callable[[], Awaitable[object]]) -> None:
+    async def _finish(self, get_work: Callable[[], object]) -> None:
         try:
-            value = await await_result(get_awaitable())
+            value = await await_result(get_work())
         except BaseException as error:
             await sync_to_async(self._fail)(error)
             raise
