@@ -113,7 +113,7 @@ def open_savepoint_in_closed_session(engine):
 
 
 def enqueue_before_a_rolled_back_savepoint(engine):
-    with Session(engine) as session:
+    with pytest.raises(litepost.NoTransaction), Session(engine) as session:
         enqueue(session)
         savepoint = session.begin_nested()
         enqueue(session)

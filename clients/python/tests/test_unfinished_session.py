@@ -91,11 +91,12 @@ def test_an_asynchronous_session_follows_the_same_rule(async_url, request_with, 
 
     async def request():
         engine = create_async_engine(async_url)
-        with pytest.raises(own_error or litepost.NoTransaction):
-            await request_with(engine, work)
-
-        assert engine.pool.checkedout() == 0
-        await engine.dispose()
+        try:
+            with pytest.raises(own_error or litepost.NoTransaction):
+                await request_with(engine, work)
+            assert engine.pool.checkedout() == 0
+        finally:
+            await engine.dispose()
 
     asyncio.run(request())
 

@@ -105,14 +105,14 @@ class ReadingSession:
         return sys.exc_info()[1] is not None
 
     def _may_be_failing_in_task(self) -> bool:
-        closing_task = asyncio.current_task()
-        if self._task and self._task() is closing_task:
+        if self._task and self._task() is asyncio.current_task():
             # A greenlet does not see the exception of the coroutine that has started it.
             return importlib.import_module("sqlalchemy.util").await_only(_is_handling_exception())
 
         # `async with` closes in a task of its own.
         for frame in (frame for task in asyncio.all_tasks() for frame in _suspended_frames(task.get_coro())):
-            if _is_sqlalchemy_method(frame, "__aexit__") and any(v is closing_task for v in frame.f_locals.values()):
+            owner = frame.f_locals.get("self") if _is_sqlalchemy_method(frame, "__aexit__") else None
+            if getattr(owner, "sync_session", None) is self._session():
                 return _has_exception(frame)
         return True
 
