@@ -64,8 +64,7 @@ fn run() -> ExitCode {
     litepost_torture::disk::obey();
     // Two TLS providers in one process make rustls panic, so ours is named before anything opens a connection; another
     // one cannot be there yet.
-    #[expect(deprecated, reason = "ring is litepost's only TLS provider")]
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    litepost_connect::tls::ensure_provider();
     #[cfg(feature = "postgres")]
     litepost_postgres::name_other_outboxes();
     let parser = help::command();

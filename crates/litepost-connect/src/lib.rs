@@ -6,6 +6,7 @@ pub mod defaults;
 pub mod hidden;
 pub mod http;
 pub mod mask;
+pub mod pem;
 pub mod settings;
 pub mod tls;
 pub mod uri;

@@ -9,6 +9,8 @@ use std::sync::Arc;
 
 use serde::de::DeserializeOwned;
 
+use crate::pem::{self, PemError};
+
 /// The configuration of one destination as its sink sees it. Its `Debug` shows no value of `connection` or `options`.
 #[derive(Clone)]
 pub struct SinkSettings {
@@ -132,6 +134,19 @@ pub fn file(settings: &SinkSettings, given: Option<&Path>, key: &str) -> Result<
     given.map(|given| path(settings, given, &format!("connection.{key}"))).transpose()
 }
 
+/// `tls_root_cert`. Fails if the file has no certificate.
+pub fn tls_root_cert(settings: &SinkSettings, given: Option<&Path>) -> Result<Option<PathBuf>, SinkConfigError> {
+    let path = file(settings, given, "tls_root_cert")?;
+    if let Some(path) = &path {
+        pem::check(pem::certificates(path)).map_err(|error| unusable_file_error("tls_root_cert", &error))?;
+    }
+    Ok(path)
+}
+
+fn unusable_file_error(key: &str, error: &PemError) -> SinkConfigError {
+    SinkConfigError::new(format!("connection.{key}"), format!("cannot be used: {error}"))
+}
+
 /// `tls_client_cert` and `tls_client_key`: both or neither.
 pub fn tls_client(
     settings: &SinkSettings,
@@ -139,7 +154,12 @@ pub fn tls_client(
     key: Option<&Path>,
 ) -> Result<Option<(PathBuf, PathBuf)>, SinkConfigError> {
     match (file(settings, cert, "tls_client_cert")?, file(settings, key, "tls_client_key")?) {
-        (Some(cert), Some(key)) => Ok(Some((cert, key))),
+        (Some(cert), Some(key)) => {
+            pem::check(pem::certificates(&cert)).map_err(|error| unusable_file_error("tls_client_cert", &error))?;
+            pem::check(pem::client_identity(&cert, &key))
+                .map_err(|error| unusable_file_error("tls_client_key", &error))?;
+            Ok(Some((cert, key)))
+        }
         (None, None) => Ok(None),
         _ => {
             let message = "and tls_client_key must be set together";

@@ -2,33 +2,75 @@
 //!
 //! Called by the sinks before they connect. Invariant: one provider, ring, whoever asks first.
 
+use std::sync::Arc;
+
+use rustls::SignatureScheme;
+use rustls::crypto::{CryptoProvider, KeyProvider};
+use rustls::pki_types::PrivateKeyDer;
+use rustls::sign::{Signer, SigningKey};
+
 #[cfg(feature = "native-roots")]
-pub use machine::roots as machine_roots;
+pub use machine::{client_config, roots as machine_roots};
 
 /// The binary installs its provider first; a program that embeds the relay may not have. Without one a client would
 /// panic. Losing the race to another installer is fine.
 pub fn ensure_provider() {
-    if rustls::crypto::CryptoProvider::get_default().is_none() {
+    if CryptoProvider::get_default().is_none() {
         let _ = provider().install_default();
     }
 }
 
 /// The provider for a configuration that litepost builds itself.
 #[must_use]
+pub fn provider() -> CryptoProvider {
+    CryptoProvider { key_provider: &UnmatchedKeys, ..ring_provider() }
+}
+
 #[expect(deprecated, reason = "ring is litepost's only TLS provider")]
-pub fn provider() -> rustls::crypto::CryptoProvider {
+fn ring_provider() -> CryptoProvider {
     rustls::crypto::ring::default_provider()
+}
+
+pub(crate) fn load_signing_key(key: PrivateKeyDer<'static>) -> Result<Arc<dyn SigningKey>, rustls::Error> {
+    ring_provider().key_provider.load_private_key(key)
+}
+
+/// Loads keys that do not show their public half. rustls then does not parse a client's certificate to match the two, which
+/// fails for X.509 version 1. [`crate::pem::client_identity`] has matched them.
+#[derive(Debug)]
+struct UnmatchedKeys;
+
+#[derive(Debug)]
+struct UnmatchedKey(Arc<dyn SigningKey>);
+
+impl KeyProvider for UnmatchedKeys {
+    fn load_private_key(&self, key: PrivateKeyDer<'static>) -> Result<Arc<dyn SigningKey>, rustls::Error> {
+        Ok(Arc::new(UnmatchedKey(load_signing_key(key)?)))
+    }
+}
+
+impl SigningKey for UnmatchedKey {
+    fn choose_scheme(&self, offered: &[SignatureScheme]) -> Option<Box<dyn Signer>> {
+        self.0.choose_scheme(offered)
+    }
+
+    fn algorithm(&self) -> rustls::SignatureAlgorithm {
+        self.0.algorithm()
+    }
 }
 
 #[cfg(feature = "native-roots")]
 mod machine {
     use parking_lot::Mutex;
+    use std::path::{Path, PathBuf};
     use std::sync::Arc;
     use std::time::{Duration, Instant};
 
-    use rustls::RootCertStore;
+    use rustls::{ClientConfig, RootCertStore};
 
     use litepost_engine::clock;
+
+    use crate::pem;
 
     /// A relay runs for months, and the machine's certificates are renewed meanwhile.
     const FRESH_FOR: Duration = Duration::from_secs(600);
@@ -50,6 +92,25 @@ mod machine {
         let roots = Arc::new(roots);
         *known = (!roots.is_empty()).then(|| (now, Arc::clone(&roots)));
         roots
+    }
+
+    /// Trusts `root_cert`, or else the machine's certificates, and presents the client's certificate and key if there are any.
+    pub fn client_config(
+        root_cert: Option<&Path>,
+        client: Option<&(PathBuf, PathBuf)>,
+    ) -> Result<ClientConfig, Box<dyn std::error::Error>> {
+        let mut own_roots = RootCertStore::empty();
+        if let Some(path) = root_cert {
+            own_roots.add_parsable_certificates(pem::certificates(path)?.items);
+        }
+
+        let builder =
+            ClientConfig::builder_with_provider(super::provider().into()).with_safe_default_protocol_versions()?;
+        let builder = builder.with_root_certificates(if root_cert.is_some() { Arc::new(own_roots) } else { roots() });
+        let Some((certificate, key)) = client else { return Ok(builder.with_no_client_auth()) };
+
+        let identity = pem::client_identity(certificate, key)?;
+        Ok(builder.with_client_auth_cert(identity.chain.items, identity.key.items)?)
     }
 
     #[cfg(test)]

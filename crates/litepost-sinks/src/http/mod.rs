@@ -290,7 +290,7 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
             batch: given.batch,
             compression: given.compression,
             private: given.allow_private_addresses,
-            tls_root_cert: settings::file(settings, given.tls_root_cert.as_deref(), "tls_root_cert")?,
+            tls_root_cert: settings::tls_root_cert(settings, given.tls_root_cert.as_deref())?,
             parallel: given.parallel,
             limits,
             connect_timeout: Duration::from_millis(given.connect_timeout_ms),
@@ -436,9 +436,8 @@ fn client(endpoint: &Endpoint, adjust: impl FnOnce(ClientBuilder) -> ClientBuild
         client = client.no_proxy().dns_resolver(addresses::PublicOnlyResolver);
     }
     if let Some(path) = &endpoint.tls_root_cert {
-        let roots = root_certificates(path).map_err(|why| {
-            Unavailable::new(UnavailableKind::Connect, format!("tls_root_cert {}: {why}", path.display()))
-        })?;
+        let roots = root_certificates(path)
+            .map_err(|why| Unavailable::new(UnavailableKind::Connect, format!("tls_root_cert {why}")))?;
         client = client.tls_certs_only(roots);
     }
     adjust(client).build().map_err(|e| answer::failed(&endpoint.base, e))
@@ -446,7 +445,6 @@ fn client(endpoint: &Endpoint, adjust: impl FnOnce(ClientBuilder) -> ClientBuild
 
 /// Read for each new client, so that a renewed file is used after a failed handshake.
 fn root_certificates(path: &Path) -> Result<Vec<Certificate>, String> {
-    let pem = std::fs::read(path).map_err(|e| format!("cannot be read: {e}"))?;
-    let roots = Certificate::from_pem_bundle(&pem).ok().filter(|roots| !roots.is_empty());
-    roots.ok_or_else(|| "contains no certificate in PEM format".into())
+    let roots = litepost_connect::pem::certificates(path).map_err(|error| error.to_string())?;
+    Certificate::from_pem_bundle(roots.text.as_bytes()).map_err(|error| format!("{}: {error}", path.display()))
 }

@@ -8,7 +8,7 @@
 use std::fmt;
 
 use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD as BASE64;
+use base64::engine::general_purpose::STANDARD_PAD_INDIFFERENT as BASE64;
 use ring::hmac;
 use secrecy::{ExposeSecret as _, SecretString};
 
@@ -85,6 +85,12 @@ mod tests {
         let signer = signer(&["whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw"]).unwrap();
         let signature = signer.sign("msg_p5jXN8AQM9LWM0D4loKWxJek", 1_614_265_330, br#"{"test": 2432232314}"#);
         assert_eq!(signature, "v1,g0hM9SsE+OTPJTGt/tmIKtSyZlE3uFJELVlNIOLJ1OE=");
+    }
+
+    #[test]
+    fn a_secret_needs_no_padding() {
+        let sign = |padding| signer(&[&format!("whsec_{}{padding}", "A".repeat(43))]).unwrap().sign("id", 1, b"{}");
+        assert_eq!(sign(""), sign("="));
     }
 
     #[test]

@@ -99,11 +99,9 @@ impl HranaClient {
         };
         let mut builder = reqwest::Client::builder();
         if let Some(path) = &database.tls_root_cert {
-            let read = std::fs::read(path).map_err(|e| unusable(&format!("{} cannot be read: {e}", path.display())))?;
-            let certificates = reqwest::Certificate::from_pem_bundle(&read)
-                .ok()
-                .filter(|found| !found.is_empty())
-                .ok_or_else(|| unusable(&format!("{} contains no certificate", path.display())))?;
+            let roots = litepost_connect::pem::certificates(path).map_err(|error| unusable(&error))?;
+            let certificates =
+                reqwest::Certificate::from_pem_bundle(roots.text.as_bytes()).map_err(|error| unusable(&error))?;
             builder = builder.tls_certs_only(certificates);
         }
         let http = builder

@@ -69,7 +69,7 @@ impl Database {
                     "requires https:// or libsql:// with TLS",
                 ));
             }
-            Some(path) => Some(settings::path(settings, path, "connection.tls_root_cert")?),
+            Some(path) => settings::tls_root_cert(settings, Some(path))?,
             None => None,
         };
 

@@ -62,13 +62,11 @@ impl Database {
 
         // With `client_found_rows`, an UPDATE counts the rows that it matches, even if it leaves them unchanged.
         let mut url = url.with_opts(|opts| opts.tcp_nodelay(true).client_found_rows(true).stmt_cache_size(256_usize));
-        if let Some(path) = &connection.tls_root_cert {
-            let root_cert = settings::path(settings, path, "connection.tls_root_cert")?;
-            url = url.with_verified_tls(Some(root_cert)).map_err(url_error)?;
-        } else if connection.tls {
-            let root_cert = None;
+        let root_cert = settings::tls_root_cert(settings, connection.tls_root_cert.as_deref())?;
+        if root_cert.is_some() || connection.tls {
             url = url.with_verified_tls(root_cert).map_err(url_error)?;
         }
+        url.check_files().map_err(|error| url_error(format!("names an unusable file: {error}")))?;
 
         let limits = TimeLimits::from_ms(connection.connect_timeout_ms, connection.batch_timeout_ms)?;
         Ok(Self { url, limits, combines: connection.combine_statements })

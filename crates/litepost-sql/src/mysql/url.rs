@@ -9,6 +9,7 @@ use std::sync::{Arc, Once};
 
 use litepost_connect::hidden::Redacted;
 use litepost_connect::one_line;
+use litepost_connect::pem::{self, PemError};
 use litepost_engine::warning::ConnectionWarning;
 use mysql_async::{ClientIdentity, Conn, DriverError, Error, IoError, Opts, OptsBuilder, SslOpts, UrlError};
 use reqwest::Url;
@@ -245,6 +246,13 @@ impl MySqlUrl {
         }
     }
 
+    /// Fails if a certificate or a key cannot be used.
+    pub(super) fn check_files(&self) -> Result<(), PemError> {
+        self.tls.ca.iter().try_for_each(|path| pem::check(pem::certificates(path)))?;
+        let mut identity = self.tls.cert.iter().zip(&self.tls.key);
+        identity.try_for_each(|(cert, key)| pem::check(pem::client_identity(cert, key)))
+    }
+
     /// Connects.
     pub async fn connect(&self) -> Result<Conn, Error> {
         litepost_connect::tls::ensure_provider();
@@ -260,10 +268,12 @@ impl MySqlUrl {
 
         let mut ssl = SslOpts::default().with_danger_accept_invalid_certs(mode < TlsMode::VerifyCa);
         if let Some(ca) = &self.tls.ca {
-            ssl = ssl.with_root_certs(vec![read_tls_file(ca).await?.into()]).with_disable_built_in_roots(true);
+            let roots = pem::certificates(ca).map_err(std::io::Error::other)?;
+            ssl = ssl.with_root_certs(vec![roots.text.into_bytes().into()]).with_disable_built_in_roots(true);
         }
         if let (Some(cert), Some(key)) = (&self.tls.cert, &self.tls.key) {
-            let identity = ClientIdentity::new(read_tls_file(cert).await?.into(), read_tls_file(key).await?.into());
+            let own = pem::client_identity(cert, key).map_err(std::io::Error::other)?;
+            let identity = ClientIdentity::new(own.chain.text.into_bytes().into(), own.key.text.into_bytes().into());
             ssl = ssl.with_client_identity(Some(identity));
         }
 
@@ -301,13 +311,6 @@ fn plain_name(name: &str) -> String {
 }
 
 /// Reads a certificate or key file; the error names it.
-async fn read_tls_file(path: &Path) -> std::io::Result<Vec<u8>> {
-    let add_path = |error: std::io::Error| {
-        std::io::Error::new(error.kind(), format!("{} cannot be read: {error}", path.display()))
-    };
-    tokio::fs::read(path).await.map_err(add_path)
-}
-
 /// Whether an option, in lower case without `-` and `_`, is some client's way to say `ssl-mode`.
 fn is_tls_mode_option(key: &str) -> bool {
     let switches = ["usessl", "requiressl", "verifyservercertificate", "sslverifycert", "sslverifyidentity"];

@@ -205,7 +205,7 @@ impl PostgresAddress {
         if self.tls.accepts_invalid_certificates && self.tls.requires_trusted_certificate() {
             return Err("has sslaccept=accept_invalid_certs, but sslmode or a root certificate demands a valid one; remove one of them".into());
         }
-        Ok(())
+        self.tls.check_files().map_err(|error| format!("names an unusable file: {error}"))
     }
 
     pub(super) fn has_only_unix_sockets(&self) -> bool {

@@ -12,13 +12,14 @@ pub(super) fn parse(text: &str) -> Result<ConninfoOptions, String> {
     // SQLAlchemy adds its driver, as in `postgresql+asyncpg`.
     let is_postgres = |scheme: &str| matches!(scheme.split('+').next(), Some("postgres" | "postgresql"));
     match text.trim_start().split_once("://") {
-        Some((scheme, after_scheme)) if is_postgres(scheme) => parse_url(after_scheme),
+        Some((scheme, after_scheme)) if is_postgres(scheme) => parse_url(after_scheme, scheme.contains('+')),
         _ => parse_keyword_list(text),
     }
 }
 
-/// Parses a URL after its scheme: `[user[:password]@]host[:port][,…][/database][?query]`.
-fn parse_url(mut rest: &str) -> Result<ConninfoOptions, String> {
+/// Parses a URL after its scheme: `[user[:password]@]host[:port][,…][/database][?query]`. libpq keeps a `+` in the
+/// query, but SQLAlchemy, whose URLs name a driver, writes it for a space.
+fn parse_url(mut rest: &str, names_driver: bool) -> Result<ConninfoOptions, String> {
     let mut options = ConninfoOptions::new();
 
     // An `@` ends the login unless it is in the query. A `?` after `user:` may be part of the password.
@@ -59,6 +60,7 @@ fn parse_url(mut rest: &str) -> Result<ConninfoOptions, String> {
 
     // The query is collected separately, so that its hosts and ports replace those above instead of adding to them.
     let mut parameters = ConninfoOptions::new();
+    let query = if names_driver { query.replace('+', " ") } else { query.to_owned() };
     for pair in query.split('&').filter(|pair| !pair.is_empty()) {
         let (keyword, value) = pair.split_once('=').ok_or("a query parameter has no `=`")?;
         add_option(&mut parameters, &String::from_utf8_lossy(&percent_decode(keyword)), percent_decode(value));
@@ -199,5 +201,13 @@ mod tests {
         let found = parse_settings(r"endpoint=ep-1  -c search_path=a,\ b -cwork_mem=1MB --lock-timeout=5");
         let found: Vec<String> = found.iter().map(|(name, value)| format!("{name}={value}")).collect();
         assert_eq!(found, ["search_path=a, b", "work_mem=1MB", "lock_timeout=5"]);
+    }
+
+    #[test]
+    fn a_plus_is_a_space_only_in_the_query_of_a_url_that_names_a_driver() {
+        for (scheme, expected) in [("postgresql+psycopg", "-c a=b+c"), ("postgresql", "-c+a=b+c")] {
+            let options = parse(&format!("{scheme}://u:p+w@h/d?options=-c+a%3Db%2Bc")).unwrap();
+            assert_eq!((&*options["options"], &*options["password"]), (expected.as_bytes(), &b"p+w"[..]));
+        }
     }
 }

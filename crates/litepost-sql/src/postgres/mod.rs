@@ -74,8 +74,7 @@ impl Database {
         let application_name = format!("litepost {destination}");
         let mut address = PostgresAddress::parse(connection.url.expose(), &settings.base_dir, &application_name)
             .map_err(|message| SinkConfigError::new("connection.url", message))?;
-        address.tls.configured_root_cert =
-            settings::file(settings, connection.tls_root_cert.as_deref(), "tls_root_cert")?;
+        address.tls.configured_root_cert = settings::tls_root_cert(settings, connection.tls_root_cert.as_deref())?;
         address.apply_certificates().map_err(|message| SinkConfigError::new("connection.url", message))?;
 
         let mut limits = TimeLimits::from_ms(connection.connect_timeout_ms, connection.batch_timeout_ms)?;
@@ -118,11 +117,13 @@ impl Database {
         }
         Ok(connection)
     }
+}
 
-    /// Whether the address chooses one schema, and does not leave the choice to a search path.
+impl PostgresAddress {
+    /// Whether it chooses one schema, and does not leave the choice to a search path.
     pub fn names_schema(&self) -> bool {
-        let search_path = self.address.settings.iter().rfind(|(name, _)| name == "search_path");
-        self.address.has_schema_option || search_path.is_some_and(|(_, schemas)| !schemas.contains(','))
+        let search_path = self.settings.iter().rfind(|(name, _)| name == "search_path");
+        self.has_schema_option || search_path.is_some_and(|(_, schemas)| !schemas.contains(','))
     }
 }
 

@@ -3,18 +3,17 @@
 //! Called for each connection, so renewed files are picked up. Invariants: a certificate is always verified when a root
 //! certificate is given or the mode says so; the server must always prove that it holds its certificate's key.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use litepost_connect::pem::{self, PemError};
 use litepost_connect::tls::machine_roots;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{WebPkiServerVerifier, verify_server_name};
 use rustls::crypto::{self, WebPkiSupportedAlgorithms};
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, SubjectPublicKeyInfoDer, UnixTime};
+use rustls::pki_types::{CertificateDer, ServerName, SubjectPublicKeyInfoDer, UnixTime};
 use rustls::server::ParsedCertificate;
-use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
 use tokio_postgres_rustls::MakeRustlsConnect;
 
@@ -76,16 +75,22 @@ impl TlsOptions {
     pub(super) fn resolve_certificate(&self) -> Self {
         let mut options = self.clone();
         let has_root = self.uses_system_roots || self.root_cert.is_some() || self.configured_root_cert.is_some();
-        let lacks_private_key = |path: &PathBuf| {
-            std::fs::read(path).is_ok_and(|pem| !String::from_utf8_lossy(&pem).contains("PRIVATE KEY-----"))
-        };
 
-        if self.key.is_none() && !has_root && self.certificate.as_ref().is_some_and(lacks_private_key) {
+        if self.key.is_none() && !has_root && self.certificate.as_deref().is_some_and(pem::lacks_private_key) {
             // With `accept_invalid_certs`, Prisma does not hold the server to it.
             let is_enforced = !self.accepts_invalid_certificates || self.mode >= TlsMode::VerifyCa;
             options.root_cert = options.certificate.take().filter(|_| is_enforced);
         }
         options
+    }
+
+    /// Fails if a certificate, a key or a revocation list cannot be used.
+    pub(super) fn check_files(&self) -> Result<(), PemError> {
+        let Self { configured_root_cert, root_cert, certificate, key, revocation_list, .. } =
+            self.resolve_certificate();
+        configured_root_cert.or(root_cert).iter().try_for_each(|path| pem::check(pem::certificates(path)))?;
+        revocation_list.iter().try_for_each(|path| pem::check(pem::revocation_lists(path)))?;
+        certificate.iter().try_for_each(|path| pem::check(pem::client_identity(path, key.as_ref().unwrap_or(path))))
     }
 
     /// Whether an untrusted certificate is refused.
@@ -100,14 +105,15 @@ impl TlsOptions {
 
         // `configured_root_cert` is `connection.tls_root_cert`. It overrides `root_cert`, the URL's `sslrootcert`.
         let root_cert = self.configured_root_cert.as_ref().or(self.root_cert.as_ref()).filter(|_| uses_tls);
-        let pinned_certificates: Vec<CertificateDer<'static>> =
-            root_cert.map(|path| read_pem_items(path)).transpose()?.unwrap_or_default();
+        let own_roots = root_cert.map(|path| pem::certificates(path)).transpose().map_err(|error| error.to_string())?;
+        let pinned_certificates = own_roots.map_or_default(|roots| roots.items);
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(pinned_certificates.iter().cloned());
         let roots = if root_cert.is_none() && uses_tls { machine_roots() } else { Arc::new(roots) };
 
         let revocation_list =
-            self.revocation_list.as_deref().filter(|_| uses_tls).map(read_pem_items).transpose()?.unwrap_or_default();
+            self.revocation_list.as_deref().filter(|_| uses_tls).map(pem::revocation_lists).transpose();
+        let revocation_list = revocation_list.map_err(|error| error.to_string())?.map_or_default(|lists| lists.items);
         let verifier_builder =
             WebPkiServerVerifier::builder_with_provider(roots, Arc::clone(&provider)).with_crls(revocation_list);
         let chain_verifier = match verifier_builder.allow_unknown_revocation_status().build() {
@@ -143,15 +149,10 @@ impl TlsOptions {
         let mut config = match self.certificate.as_ref().filter(|_| uses_tls) {
             Some(certificate_path) => {
                 let key_path = self.key.as_ref().unwrap_or(certificate_path);
-                let unusable_key_error =
-                    || format!("{} contains no usable private key; it must be unencrypted PEM", key_path.display());
-                let pem = std::fs::read(key_path)
-                    .map_err(|error| format!("{} cannot be read: {error}", key_path.display()))?;
-                let key = PrivateKeyDer::from_pem_slice(&pem).map_err(|_| unusable_key_error())?;
-                let key = provider.key_provider.load_private_key(key).map_err(|_| unusable_key_error())?;
-
-                let certified_key = CertifiedKey::new(read_pem_items(certificate_path)?, key);
-                builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(certified_key)))
+                let identity = pem::client_identity(certificate_path, key_path).map_err(|error| error.to_string())?;
+                builder
+                    .with_client_auth_cert(identity.chain.items, identity.key.items)
+                    .map_err(|error| error.to_string())?
             }
             None => builder.with_no_client_auth(),
         };
@@ -161,14 +162,6 @@ impl TlsOptions {
             config.alpn_protocols = vec![b"postgresql".to_vec()];
         }
         Ok(MakeRustlsConnect::new(config))
-    }
-}
-
-fn read_pem_items<T: PemObject>(path: &Path) -> Result<Vec<T>, String> {
-    match T::pem_file_iter(path).and_then(Iterator::collect::<Result<Vec<T>, _>>) {
-        Ok(items) if items.is_empty() => Err(format!("{} contains no certificate", path.display())),
-        Ok(items) => Ok(items),
-        Err(error) => Err(format!("{} cannot be read: {error}", path.display())),
     }
 }
 

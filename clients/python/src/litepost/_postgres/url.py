@@ -29,6 +29,10 @@ def is_url(name: object) -> bool:
 def connect(url: str) -> Any:
     """A connection of psycopg, or else of psycopg2."""
     rest = _SCHEME.sub("", url, count=1)
+    # SQLAlchemy writes `+` for a space in the query, which libpq would keep.
+    if "+" in url.partition("://")[0]:
+        rest = re.sub(r"\?[^@]*$", lambda query: query[0].replace("+", "%20"), rest)
+
     library = _library()
     if _UNAMBIGUOUS.fullmatch(rest):
         # The message of a syntax error quotes the URL.

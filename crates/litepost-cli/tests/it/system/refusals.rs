@@ -26,7 +26,6 @@ fn an_option_about_security_or_the_place_of_the_data_is_refused() {
     ] {
         let section = if kind.contains("sql") || kind == "postgres" { "db.d]\ntables = ['t']" } else { "sink.s]" };
         let mut project = project_with(&format!("[app.a.{section}\ntype = '{kind}'\nconnection = {{ {connection} }}"));
-        project.write("ca.pem", "");
         project.forbid_in_output("hunter2");
 
         let error = project.bad(1, &["check"]);

@@ -54,7 +54,7 @@ fn nats_with_a_certificate_never_connects_in_clear_text() {
 
             // Only a connection with TLS reads the file.
             configure(scheme, server, "absent.pem");
-            assert!(project.output(1, &["check", "--connect"]).contains("absent.pem does not exist"));
+            assert!(project.output(1, &["check", "--connect"]).contains("absent.pem cannot be read"));
         }
 
         configure(scheme, &plain_server, "cert.pem");
@@ -86,7 +86,7 @@ fn postgresql_reads_the_certificate_options_of_prisma() {
         // These are client certificates, so the server's is not verified against them.
         ("sslcert=both.pem", "weaker: the connection is encrypted, but"),
         ("sslcert=cert.pem&sslkey=key.pem", "weaker: the connection is encrypted, but"),
-        ("sslcert=cert.pem&sslrootcert=cert.pem", "contains no usable private key"),
+        ("sslcert=cert.pem&sslrootcert=cert.pem", "contains no private key"),
     ] {
         let connection = format!("url = '{}?sslmode=require&{query}'", server.url());
         configure(&project, "db.d]\ntables = ['orders']\ntype = 'postgres'", &connection);
@@ -120,6 +120,82 @@ fn redis_takes_a_client_certificate_and_skips_verification_only_with_insecure() 
     project.good(&["check", "--strict"]);
     let run = project.litepost(&["run", "--until-idle"]);
     assert!(run.code == 0 && run.says("any server can pose as this one"), "{run:#?}");
+}
+
+/// Each type that takes a root certificate, with its section and connection.
+const WITH_ROOT_CERTIFICATE: [(&str, &str); 8] = [
+    ("sink.s]\ntype = 'redis'", "url = 'rediss://h'"),
+    ("sink.s]\ntype = 'nats'", "url = 'tls://h', stream = 'S'"),
+    ("sink.s]\ntype = 'rabbitmq'", "url = 'amqps://h'"),
+    ("sink.s]\ntype = 'mqtt'", "url = 'mqtts://h'"),
+    ("sink.s]\ntype = 'webhook'", "url = 'https://h.invalid'"),
+    ("db.d]\ntables = ['t']\ntype = 'postgres'", "url = 'postgres://u@h/d'"),
+    ("db.d]\ntables = ['t']\ntype = 'mysql'", "url = 'mysql://u@h/d'"),
+    ("db.d]\ntables = ['t']\ntype = 'libsql'", "url = 'https://h.invalid'"),
+];
+
+fn openssl(project: &Project, arguments: &str) {
+    let output =
+        std::process::Command::new("openssl").args(arguments.split(' ')).current_dir(project.folder()).output();
+    assert!(output.as_ref().unwrap().status.success(), "{output:?}");
+}
+
+#[test]
+fn check_names_an_unusable_file_and_the_cause() {
+    let project = project_with(&Certificate::new());
+    project.write("empty.pem", "");
+    project.write("cut.pem", &project.read("cert.pem")[..200]);
+    project.write("other.key", std::fs::read(Certificate::new().key()).unwrap());
+    openssl(&project, "x509 -in cert.pem -outform DER -out cert.der");
+    openssl(&project, "pkey -in key.pem -aes128 -passout pass:1234 -out locked.key");
+
+    for (header, connection) in WITH_ROOT_CERTIFICATE {
+        for (file, cause) in [("empty.pem", "empty"), ("cert.der", "binary"), ("cut.pem", "damaged")] {
+            configure(&project, header, &format!("{connection}, tls_root_cert = '{file}'"));
+            assert!(project.bad(1, &["check"]).contains(&format!("{file} is {cause}")), "{header}: {file}");
+        }
+    }
+
+    for (key, cause) in [("locked.key", "contains an encrypted"), ("other.key", "is not the key")] {
+        let in_connection = format!("tls_client_cert = 'cert.pem', tls_client_key = '{key}'");
+        let mut cases: Vec<_> = WITH_ROOT_CERTIFICATE[..4]
+            .iter()
+            .map(|(header, url)| (*header, format!("{url}, {in_connection}")))
+            .collect();
+        cases.push((WITH_ROOT_CERTIFICATE[5].0, format!("url = 'postgres://u@h/d?sslcert=cert.pem&sslkey={key}'")));
+        cases.push((WITH_ROOT_CERTIFICATE[6].0, format!("url = 'mysql://u@h/d?ssl-cert=cert.pem&ssl-key={key}'")));
+        for (header, connection) in cases {
+            configure(&project, header, &connection);
+            assert!(project.bad(1, &["check"]).contains(&format!("{key} {cause}")), "{header}: {key}");
+        }
+    }
+}
+
+#[test]
+fn files_saved_on_windows_and_a_client_certificate_of_version_1_are_accepted() {
+    let certificate = Certificate::new();
+    let project = project_with(&certificate);
+    project.write("empty.cnf", "");
+    openssl(&project, "req -new -config empty.cnf -key key.pem -subj /CN=relay -x509 -days 2 -out old.pem");
+    for name in ["cert.pem", "old.pem", "key.pem"] {
+        project.write(&format!("windows-{name}"), format!("\u{feff}{}", project.read(name).replace('\n', "\r\n")));
+    }
+
+    let redis = Redis::start();
+    let nats =
+        Nats::start_with(&format!("tls {{ cert_file: {:?}, key_file: {:?} }}", certificate.cert(), certificate.key()));
+    let files =
+        "tls_root_cert = 'windows-cert.pem', tls_client_cert = 'windows-old.pem', tls_client_key = 'windows-key.pem'";
+    for (kind, connection) in [
+        (
+            "redis",
+            format!("url = 'rediss://:{}@127.0.0.1:{}'", Redis::PASSWORD, tls_front::front(&certificate, redis.port())),
+        ),
+        ("nats", format!("url = 'tls://127.0.0.1:{}', stream = 'S', create_stream = true", nats.port())),
+    ] {
+        configure_sink(&project, kind, &format!("{connection}, {files}"));
+        project.good(&["check", "--connect"]);
+    }
 }
 
 #[test]

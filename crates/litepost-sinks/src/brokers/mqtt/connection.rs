@@ -12,9 +12,8 @@ use rumqttc::tokio_rustls::TlsConnector;
 use rumqttc::{
     AsyncClient, ConnectionError, Event, EventLoop, MqttOptions, SessionMode, StateError, TlsConfiguration, Transport,
 };
-use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
-use rustls::{ClientConfig, RootCertStore};
+use rustls::ClientConfig;
+use rustls::pki_types::ServerName;
 use secrecy::ExposeSecret as _;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
@@ -156,32 +155,8 @@ fn options(settings: &Settings, context: &SinkContext) -> Result<MqttOptions, Un
 
 /// The certificates that are trusted, and the client's own.
 pub(super) fn tls(settings: &Settings) -> Result<ClientConfig, Unavailable> {
-    litepost_connect::tls::ensure_provider();
-    let failed = |message: String| Unavailable::new(UnavailableKind::Connect, message);
-    let roots = if let Some(path) = &settings.tls_root_cert {
-        let mut roots = RootCertStore::empty();
-        let (added, _) = roots.add_parsable_certificates(certificates(path)?);
-        if added == 0 {
-            return Err(failed(format!("{} contains no certificate", path.display())));
-        }
-        Arc::new(roots)
-    } else {
-        litepost_connect::tls::machine_roots()
-    };
-    let builder = ClientConfig::builder_with_provider(litepost_connect::tls::provider().into());
-    let config = builder
-        .with_safe_default_protocol_versions()
-        .map_err(|error| failed(error.to_string()))?
-        .with_root_certificates(roots);
-    let Some((cert, key)) = &settings.tls_client else { return Ok(config.with_no_client_auth()) };
-    let private = PrivateKeyDer::from_pem_file(key).map_err(|e| failed(format!("{}: {e}", key.display())))?;
-    config.with_client_auth_cert(certificates(cert)?, private).map_err(|e| failed(format!("{}: {e}", cert.display())))
-}
-
-fn certificates(path: &std::path::Path) -> Result<Vec<CertificateDer<'static>>, Unavailable> {
-    CertificateDer::pem_file_iter(path)
-        .and_then(Iterator::collect::<Result<Vec<_>, _>>)
-        .map_err(|e| Unavailable::new(UnavailableKind::Connect, format!("{} cannot be read: {e}", path.display())))
+    litepost_connect::tls::client_config(settings.tls_root_cert.as_deref(), settings.tls_client.as_ref())
+        .map_err(|error| Unavailable::new(UnavailableKind::Connect, error.to_string()))
 }
 
 /// The broker as people may see it.

@@ -239,7 +239,7 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
         (None, None) => None,
         (None, Some(_)) => return Err(error("user", "is required when password is set")),
     };
-    let tls_root_cert = settings::file(settings, given.tls_root_cert.as_deref(), "tls_root_cert")?;
+    let tls_root_cert = settings::tls_root_cert(settings, given.tls_root_cert.as_deref())?;
     let topic = NameTemplate::compile(&given.topic, &TOPIC).map_err(|e| error("topic", &e.to_string()))?;
     // The broker keeps a retained message for later subscribers, and cannot report missing ones in 3.1.1.
     let can_hold = !given.retain && given.version == Version::V5;

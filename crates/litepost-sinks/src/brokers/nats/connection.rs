@@ -85,11 +85,7 @@ pub(super) async fn connect(settings: &Settings) -> Result<ConnectedClient, Unav
             return Unavailable::new(kind, format!("{}: {NO_TLS}", settings.shown));
         }
 
-        // The client's error does not name a file that it cannot read.
-        match settings.certificate_files().find(|path| e.kind() == ConnectErrorKind::Tls && !path.exists()) {
-            Some(path) => Unavailable::new(kind, format!("{}: {} does not exist", settings.shown, path.display())),
-            None => unavailable(settings, kind, &e),
-        }
+        unavailable(settings, kind, &e)
     })?;
     client.set_server_pool(NOWHERE).await.map_err(|e| unavailable(settings, UnavailableKind::Connect, &e))?;
     let context = jetstream::ContextBuilder::new()
@@ -109,11 +105,11 @@ async fn options(settings: &Settings) -> Result<ConnectOptions, Unavailable> {
         .max_reconnects(settings.servers.len())
         .ignore_discovered_servers()
         .require_tls(settings.tls_required);
-    if let Some(path) = &settings.tls_root_cert {
-        options = options.add_root_certificates(path.clone());
-    }
-    if let Some((cert, key)) = &settings.tls_client {
-        options = options.add_client_certificate(cert.clone(), key.clone());
+    if settings.tls_root_cert.is_some() || settings.tls_client.is_some() {
+        let config =
+            litepost_connect::tls::client_config(settings.tls_root_cert.as_deref(), settings.tls_client.as_ref())
+                .map_err(|error| Unavailable::new(UnavailableKind::Connect, error.to_string()))?;
+        options = options.tls_client_config(config).require_tls(true);
     }
     Ok(match &settings.credentials {
         Credentials::None => options,

@@ -147,13 +147,6 @@ struct Settings {
     ack_timeout: Duration,
 }
 
-impl Settings {
-    fn certificate_files(&self) -> impl Iterator<Item = PathBuf> {
-        let client_files = self.tls_client.iter().flat_map(|(cert, key)| [cert, key]);
-        self.tls_root_cert.iter().chain(client_files).cloned()
-    }
-}
-
 /// What a subject may look like. A value is one token at most: what separates tokens is escaped.
 static SUBJECT: NameRules = NameRules {
     what: "subject",
@@ -215,7 +208,7 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
         servers: servers.iter().cloned().map(without_user).collect(),
         stream: given.stream,
         create_stream: given.create_stream,
-        tls_root_cert: settings::file(settings, given.tls_root_cert.as_deref(), "tls_root_cert")?,
+        tls_root_cert: settings::tls_root_cert(settings, given.tls_root_cert.as_deref())?,
         tls_client: settings::tls_client(settings, given.tls_client_cert.as_deref(), given.tls_client_key.as_deref())?,
         tls_required: given.tls_required,
         width: InFlightLimits { window: given.window, depth: given.per_key_in_flight },

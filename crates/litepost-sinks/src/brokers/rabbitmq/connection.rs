@@ -1,10 +1,9 @@
 //! Connects to RabbitMQ.
 
-use std::path::PathBuf;
-
 use lapin::tcp::{OwnedIdentity, OwnedTLSConfig};
 use lapin::uri::AMQPScheme;
 use lapin::{ConnectionProperties, runtime};
+use litepost_connect::pem::{self, PemError};
 use litepost_core::{Unavailable, UnavailableKind};
 
 use super::Settings;
@@ -18,7 +17,8 @@ pub(super) async fn open(settings: &Settings) -> Result<WatchedConnection, Unava
     let name = format!("litepost {}", settings.destination);
     let properties = ConnectionProperties::default().with_connection_name(name.into());
     let runtime = runtime::default_runtime().map_err(|error| unavailable(settings, &error))?;
-    let tls_config = load_tls_config(settings).await?;
+    let tls_config =
+        load_tls_config(settings).map_err(|error| Unavailable::new(UnavailableKind::Connect, error.to_string()))?;
     let mut uri = settings.uri.expose().clone();
     uri.query.heartbeat.get_or_insert(HEARTBEAT_SECONDS);
 
@@ -32,27 +32,13 @@ pub(super) async fn open(settings: &Settings) -> Result<WatchedConnection, Unava
     })
 }
 
-async fn load_tls_config(settings: &Settings) -> Result<OwnedTLSConfig, Unavailable> {
+fn load_tls_config(settings: &Settings) -> Result<OwnedTLSConfig, PemError> {
     if settings.uri.expose().scheme == AMQPScheme::AMQPS {
         litepost_connect::tls::ensure_provider();
     }
 
-    let read_file = |path: &PathBuf| {
-        let path = path.clone();
-        async move {
-            tokio::fs::read(&path).await.map_err(|error| {
-                Unavailable::new(UnavailableKind::Connect, format!("{} cannot be read: {error}", path.display()))
-            })
-        }
-    };
-
-    let cert_chain = match &settings.tls_root_cert {
-        Some(path) => Some(String::from_utf8_lossy(&read_file(path).await?).into_owned()),
-        None => None,
-    };
-    let identity = match &settings.tls_client {
-        Some((cert, key)) => Some(OwnedIdentity::PKCS8 { pem: read_file(cert).await?, key: read_file(key).await? }),
-        None => None,
-    };
+    let cert_chain = settings.tls_root_cert.as_deref().map(pem::certificates).transpose()?.map(|roots| roots.text);
+    let identity = settings.tls_client.as_ref().map(|(cert, key)| pem::client_identity(cert, key)).transpose()?;
+    let identity = identity.map(|own| OwnedIdentity::PKCS8 { pem: own.chain.text.into(), key: own.key.text.into() });
     Ok(OwnedTLSConfig { identity, cert_chain })
 }

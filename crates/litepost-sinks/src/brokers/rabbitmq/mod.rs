@@ -195,7 +195,7 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
     };
     let routing_key = template("routing_key", &connection.routing_key, &ROUTING_KEY)?;
     settings::within([("per_key_in_flight", connection.per_key_in_flight as u64, None)])?;
-    let tls_root_cert = settings::file(settings, connection.tls_root_cert.as_deref(), "tls_root_cert")?;
+    let tls_root_cert = settings::tls_root_cert(settings, connection.tls_root_cert.as_deref())?;
     let tls_client =
         settings::tls_client(settings, connection.tls_client_cert.as_deref(), connection.tls_client_key.as_deref())?;
     if uri.scheme != AMQPScheme::AMQPS && (tls_root_cert.is_some() || tls_client.is_some()) {

@@ -3,10 +3,10 @@
 //! Invariants: a server's certificate is verified unless its URL ends in `#insecure`; the client certificate is read for each
 //! connection, so a renewed one is used.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
-use litepost_connect::settings;
 use litepost_connect::url_options::{Replacements, UrlOptions};
+use litepost_connect::{pem, settings};
 use redis::{Client, ClientTlsConfig, ConnectionAddr, ConnectionInfo, IntoConnectionInfo as _, TlsCertificates};
 use secrecy::ExposeSecret as _;
 
@@ -88,7 +88,7 @@ impl ConfiguredServers {
             nodes.push(node.set_redis_settings(login));
         }
 
-        let root_cert = settings::file(settings, connection.tls_root_cert.as_deref(), "tls_root_cert")?;
+        let root_cert = settings::tls_root_cert(settings, connection.tls_root_cert.as_deref())?;
         let client_cert_and_key = settings::tls_client(
             settings,
             connection.tls_client_cert.as_deref(),
@@ -104,7 +104,8 @@ impl ConfiguredServers {
             ));
         }
 
-        let root_cert = root_cert.as_deref().map(read_file).transpose().map_err(connection_error)?;
+        let root_cert = root_cert.as_deref().map(pem::certificates).transpose();
+        let root_cert = root_cert.map_err(|error| connection_error(error.to_string()))?.map(|roots| roots.text.into());
         let servers = Self { nodes, has_database_option, root_cert, client_cert_and_key };
         servers.clients().map_err(connection_error)?;
         Ok(servers)
@@ -113,7 +114,10 @@ impl ConfiguredServers {
     /// `None` if the configuration has none.
     pub(super) fn certificates(&self) -> Result<Option<TlsCertificates>, String> {
         let client_tls = match &self.client_cert_and_key {
-            Some((cert, key)) => Some(ClientTlsConfig { client_cert: read_file(cert)?, client_key: read_file(key)? }),
+            Some((cert, key)) => {
+                let identity = pem::client_identity(cert, key).map_err(|error| error.to_string())?;
+                Some(ClientTlsConfig { client_cert: identity.chain.text.into(), client_key: identity.key.text.into() })
+            }
             None => None,
         };
         let root_cert = self.root_cert.clone();
@@ -178,8 +182,4 @@ pub(super) fn has_tls(node: &ConnectionInfo) -> bool {
 
 pub(super) fn is_insecure(node: &ConnectionInfo) -> bool {
     matches!(node.addr(), ConnectionAddr::TcpTls { insecure: true, .. })
-}
-
-fn read_file(path: &Path) -> Result<Vec<u8>, String> {
-    std::fs::read(path).map_err(|error| format!("{} cannot be read: {error}", path.display()))
 }
