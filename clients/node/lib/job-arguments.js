@@ -42,10 +42,12 @@ function describeLoss(value) {
 /**
  * @param {Record<string, unknown>} object
  * @param {(item: unknown, name: string) => string} writeItem
+ * @param {boolean} sort
  */
-function writeObject(object, writeItem) {
+function writeObject(object, writeItem, sort) {
   // A property that is undefined reads the same once it is omitted.
   const entries = Object.entries(object).filter(([, item]) => item !== undefined);
+  if (sort) entries.sort(([one], [other]) => (one < other ? -1 : 1));
   return `{${entries.map(([name, item]) => `${JSON.stringify(name)}:${writeItem(item, name)}`).join(",")}}`;
 }
 
@@ -58,9 +60,10 @@ function hasSymbolKey(object) {
  * @param {unknown} value
  * @param {(problem: string) => TypeError} refusal
  * @param {unknown[]} parents
+ * @param {boolean} sort
  * @returns {string}
  */
-function write(value, refusal, parents) {
+function write(value, refusal, parents, sort) {
   if (typeof value === "string" && !value.isWellFormed()) throw refusal("a string with a lone surrogate");
   // `JSON.stringify` would drop the sign.
   if (Object.is(value, -0)) return "-0.0";
@@ -71,7 +74,7 @@ function write(value, refusal, parents) {
   }
 
   if (parents.includes(value)) throw refusal("a reference to itself");
-  const writeItem = (/** @type {unknown} */ item) => write(item, refusal, [...parents, value]);
+  const writeItem = (/** @type {unknown} */ item) => write(item, refusal, [...parents, value], sort);
 
   if (isPlainArray(value)) {
     const items = Array.from(value, writeItem);
@@ -82,13 +85,13 @@ function write(value, refusal, parents) {
   if (!isPlainObject(value)) throw refusal(describeLoss(value));
   if (hasSymbolKey(value)) throw refusal("a symbol as a key");
   if (!Object.keys(value).join(" ").isWellFormed()) throw refusal("a key with a lone surrogate");
-  return writeObject(value, writeItem);
+  return writeObject(value, writeItem, sort);
 }
 
 /**
  * @param {string} job
  * @param {unknown} args
- * @param {{ sort: boolean }} options `sort` orders the arguments by name
+ * @param {{ sort: boolean }} options `sort` orders the properties by name, at every depth
  * @returns {string}
  */
 function toPayload(job, args, { sort }) {
@@ -96,12 +99,12 @@ function toPayload(job, args, { sort }) {
     throw new TypeError(`${job}: the arguments must be a plain object, such as { orderId }; for a row, pass its id`);
   }
 
-  const sorted = () => Object.fromEntries(Object.entries(args).sort(([one], [other]) => (one < other ? -1 : 1)));
-  return writeObject(sort ? sorted() : args, (value, name) => {
+  const writeArgument = (/** @type {unknown} */ value, /** @type {string} */ name) => {
     const refusal = (/** @type {string} */ problem) =>
       new TypeError(`${job}: the argument ${JSON.stringify(name)} would not arrive equal, because it has ${problem}`);
-    return write(value, refusal, [args]);
-  });
+    return write(value, refusal, [args], sort);
+  };
+  return writeObject(args, writeArgument, sort);
 }
 
 module.exports = { isPlainObject, toPayload };

@@ -112,8 +112,8 @@ test("equal unique jobs run once, whatever the order of their arguments", async 
   const jobs = defineJobs({ index: nothing, mail: nothing }, { unique: ["index"] });
   await app.transaction((tx) => {
     for (const row of [1, 2, 1, 2]) {
-      jobs.enqueue(tx, "index", { row, language: "en" });
-      jobs.enqueue(tx, "index", { language: "en", row }, { key: "" });
+      jobs.enqueue(tx, "index", { row, filters: [{ a: 1, b: 2 }] });
+      jobs.enqueue(tx, "index", { filters: [{ b: 2, a: 1 }], row }, { key: "" });
     }
     for (const name of ["index", "mail", "index"]) jobs.enqueue(tx, name, { row: 3 }, { key: 7 });
   });

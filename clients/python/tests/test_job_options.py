@@ -2,7 +2,6 @@
 
 import json
 import time
-import warnings
 from datetime import timedelta
 
 import pytest
@@ -31,19 +30,19 @@ def test_a_wrong_option_is_refused_at_the_definition(options):
         litepost.Jobs().job(name="export", **options)(lambda: None)
 
 
-def test_equal_unique_jobs_get_one_payload_and_one_key(tx, path):
+def test_equal_unique_jobs_get_one_key_and_keep_their_order(tx, path):
     index = litepost.Jobs().job(name="index", unique=True)(lambda row, language: None)
-    index.enqueue(tx, 1, "en")
-    index.using(key="").enqueue(tx, language="en", row=1)
+    index.enqueue(tx, [{"b": 1, "a": 2}], "en")
+    index.using(key="").enqueue(tx, language="en", row=[{"a": 2, "b": 1}])
     index.enqueue(tx, 2, "en")
     index.using(key=7).enqueue(tx, 1, "en")
     tx.commit()
 
     first, equal, other, keyed = log(path, "key, payload")
-    assert first == equal
+    assert first == (equal[0], '{"row":[{"b":1,"a":2}],"language":"en"}')
     assert first[0].startswith("index:")
     assert other[0] != first[0]
-    assert keyed == ("7", '{"language":"en","row":1}')
+    assert keyed == ("7", '{"row":1,"language":"en"}')
 
 
 def test_the_upper_decorator_of_a_rename_inherits_what_it_does_not_set(tx, path):
@@ -69,14 +68,16 @@ def test_a_job_of_another_set_passes_nothing_on(tx, path):
 
 
 @pytest.mark.parametrize("option", ["deliver_after", "expires_at"])
-def test_every_positive_number_below_ten_to_the_eleventh_gets_one_warning(tx, option):
+def test_every_positive_number_below_ten_to_the_eleventh_is_refused(tx, path, option):
     export = litepost.Jobs().job(name="export")(lambda: None)
-    for number, count in [(1, 1), (14 * 86_400_000, 1), (10**11 - 1, 1), (0, 0), (1_800_000_000_000, 0)]:
-        with warnings.catch_warnings(record=True) as caught:
-            warnings.simplefilter("always")
+    for number in [1, 14 * 86_400_000, 10**11 - 1]:
+        with pytest.raises(ValueError, match=f"{option}=timedelta"):
             export.using(**{option: number}).enqueue(tx)
 
-        assert [each.filename for each in caught] == [__file__] * count
+    for number in [0, 1_800_000_000_000]:
+        export.using(**{option: number}).enqueue(tx)
+    tx.commit()
+    assert len(log(path)) == 2
 
 
 JOBS = f"""
