@@ -109,7 +109,9 @@ pub(crate) fn run(command: &RunCommand, others: OnRunningRelay) -> Result<(), Co
     match command.application.split_first() {
         None => deliver(command, others),
         #[cfg(unix)]
-        Some((program, arguments)) => supervisor::run(program, arguments, command.drain_timeout),
+        Some((program, arguments)) => {
+            supervisor::run(program, arguments, command.config.as_deref(), command.drain_timeout)
+        }
         #[cfg(not(unix))]
         Some(_) => {
             let _ = command.drain_timeout;

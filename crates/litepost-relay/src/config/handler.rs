@@ -13,7 +13,7 @@ use super::variables::VariableSources;
 use crate::sink::SinkSettings;
 
 /// Frameworks prefer these files to `.env`, but the environment to all files. So exporting `.env` would override them.
-const FRAMEWORK_FILES: [&str; 3] = [".env.local", ".env.production", ".env.production.local"];
+pub(super) const FRAMEWORK_FILES: [&str; 3] = [".env.local", ".env.production", ".env.production.local"];
 
 /// Adds the handler's options to `settings`, and names the variables of `.env` that it does not get.
 pub(super) fn complete_settings(

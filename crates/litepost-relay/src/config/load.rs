@@ -138,7 +138,7 @@ impl Config {
     }
 }
 
-fn read_file(path: &Path, variables: &VariableSources) -> Result<String, ConfigError> {
+pub(super) fn read_file(path: &Path, variables: &VariableSources) -> Result<String, ConfigError> {
     let fault = |error: std::io::Error| ConfigError::Read { path: path.to_path_buf(), error };
     let limit = match variables.get(BYTES_MAX_VARIABLE).filter(|text| !text.is_empty()) {
         Some(text) => ByteSize::read(&reader::from_toml(&toml::Value::String(text))).map_err(|_| {

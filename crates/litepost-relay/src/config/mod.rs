@@ -13,6 +13,7 @@ mod changes;
 mod checks;
 mod conceal;
 mod connection;
+mod database_variables;
 mod doppler;
 mod dotenv;
 mod effects;
@@ -55,6 +56,7 @@ mod writer;
 pub use admin::AdminConfig;
 pub use admin_values::{AdminToken, HeartbeatUrl, ListenAddress};
 pub use build::{AdminBuilder, AppBuilder, ConfigBuilder, ReplicaBuilder, RetryBuilder, TableBuilder, TargetBuilder};
+pub use database_variables::DatabaseVariables;
 pub use file_names::table_name;
 pub use files::OutboxFile;
 pub use keys::{

@@ -3,17 +3,19 @@
 //! This process opens no database and starts no handler, so as PID 1 it may reap any child. Invariants: the application never
 //! outlives a relay that has failed, and the exit status is the application's own unless the relay failed first.
 
+use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 use std::io::{self, IsTerminal as _, Read as _};
 use std::net::Shutdown;
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::ExitStatusExt as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus, exit};
 use std::sync::mpsc::{self, Receiver, Sender};
 use std::time::{Duration, Instant};
 
+use litepost_relay::config::{Config, ConfigError, DatabaseVariables};
 use rustix::process::{Pid, Signal, WaitOptions, getpgid, getpgrp, getpid, kill_process};
 use signal_hook::iterator::SignalsInfo;
 use signal_hook::iterator::exfiltrator::WithRawSiginfo;
@@ -38,15 +40,21 @@ const OTHER_SIGNALS: [Signal; 4] = [Signal::HUP, Signal::USR1, Signal::USR2, Sig
 /// A terminal sends these to its whole foreground process group.
 const TERMINAL_SIGNALS: [Signal; 3] = [Signal::INT, Signal::QUIT, Signal::WINCH];
 
-/// Runs the application beside a relay. Returns only if the relay's process cannot be created.
-pub(super) fn run(program: &OsStr, arguments: &[OsString], drain_timeout: Duration) -> Result<(), CommandError> {
+/// Runs the application beside a relay. Returns only if the relay's process or the application's environment cannot be created.
+pub(super) fn run(
+    program: &OsStr,
+    arguments: &[OsString],
+    config: Option<&Path>,
+    drain_timeout: Duration,
+) -> Result<(), CommandError> {
     let relay_start_error =
         |error| CommandError::unexpected(format!("cannot start the relay: {error}"), "check the process limits");
     let mut supervisor = Supervisor::new().map_err(relay_start_error)?;
     supervisor.start_relay(&[]).map_err(relay_start_error)?;
     supervisor.wait_for_start();
 
-    match Command::new(program).args(arguments).spawn().map(|child| Pid::from_child(&child)) {
+    let variables = database_variables(config).inspect_err(|_| supervisor.stop_relay())?;
+    match Command::new(program).args(arguments).envs(variables).spawn().map(|child| Pid::from_child(&child)) {
         Ok(pid) => supervisor.application = ChildState::Running(pid),
         Err(error) => {
             supervisor.stop_relay();
@@ -70,6 +78,21 @@ pub(super) fn run(program: &OsStr, arguments: &[OsString], drain_timeout: Durati
         Some(status) => exit_with_status(status),
         None => exit(i32::from(CommandError::UNEXPECTED)),
     }
+}
+
+/// The variables that the application would not inherit, and needs to find the relay's database.
+fn database_variables(config: Option<&Path>) -> Result<BTreeMap<String, String>, ConfigError> {
+    let path = config.map_or_else(|| Config::find(Path::new(".")), |path| Ok(path.to_owned()))?;
+    let variables = DatabaseVariables::read(&path)?;
+    for (name, file) in &variables.withheld {
+        report::warning(
+            &format!("the relay's database has {name} from .env, but {file} gives the application another value"),
+            &format!(
+                "if those are different databases, no event is delivered; set {name} in the environment, or in only one file"
+            ),
+        );
+    }
+    Ok(variables.values)
 }
 
 /// Ends this process as the application ended.

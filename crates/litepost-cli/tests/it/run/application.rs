@@ -242,3 +242,19 @@ mod system {
         assert_eq!(project.read("signals"), "HUP\nUSR1\nUSR2\nINT\nQUIT\n");
     }
 }
+
+#[test]
+fn the_application_gets_only_the_variables_of_the_relays_database() {
+    let project = Project::new();
+    project.good(&["migrate", "--database", "live.db"]);
+    let sink = "[app.a.sink.s]\ntype = 'file'\nconnection.path = '${SHOP_OUTPUT}'";
+    project.configure(&format!("[app.a]\ndatabase = '${{SHOP_DATABASE:-${{SHOP_NAME}}.db}}'\n{sink}"));
+    project.write(".env", "SHOP_NAME=live\nSHOP_OUTPUT=out.jsonl\n");
+    let run = || project.litepost(&["run", "--", "sh", "-c", "env | grep ^SHOP_; true"]);
+
+    assert_eq!(run().stdout, "SHOP_NAME=live\n");
+
+    project.write(".env.local", "SHOP_NAME=local\n");
+    let answer = run();
+    assert!(answer.stdout.is_empty() && answer.says("SHOP_NAME from .env, but .env.local"), "{answer:?}");
+}
