@@ -33,6 +33,8 @@ CASES = {
     "replicated INSERT": ("replicated", INSERT, "bare INSERT"),
     "bare INSERT, unique index": ("bare-unique", INSERT, "bare INSERT, unique index"),
     "replicated INSERT, unique index": ("replicated-unique", INSERT, "bare INSERT, unique index"),
+    "captured INSERT": ("captured", INSERT, "bare INSERT"),
+    "captured INSERT, unique index": ("captured-unique", INSERT, "bare INSERT, unique index"),
 }
 # For each mode: the size of the statement cache, the transactions of a round, and the rows of a transaction.
 MODES = {
@@ -60,6 +62,11 @@ def create(binary: str, path: Path) -> sqlite3.Connection:
         subprocess.run([binary, "migrate", "--database", path], check=True, capture_output=True)
     if path.name.startswith("replicated"):
         replicate(binary, path)
+    if path.name.startswith("captured"):
+        config = path.with_suffix(".toml")
+        sink = "[app.shop.sink.none]\ntype = 'blackhole'"
+        config.write_text(f"[app.shop]\ndatabase = '{path.name}'\nchanges = ['orders']\n{sink}\n")
+        subprocess.run([binary, "migrate", "--config", config], check=True, capture_output=True)
     return db
 
 

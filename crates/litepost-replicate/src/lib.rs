@@ -31,6 +31,7 @@ pub mod changes;
 pub mod destination;
 mod error;
 mod options;
+mod replace_probes;
 mod replica;
 pub mod table;
 mod time_zones;

@@ -26,10 +26,14 @@ fn bodies(server: &HttpServer) -> Vec<Value> {
 #[test]
 fn a_webhook_receives_changes_before_and_after_a_rebuild() {
     let (project, server) = (site(SHOP), HttpServer::start());
-    configure(&project, &server, "database = 'app.db'\nchanges = [{ name = 'users', exclude = ['password'] }]");
+    configure(
+        &project,
+        &server,
+        "database = 'app.db'\nchanges = [{ name = 'users', exclude = ['password'] }]\nsnapshot_after_gap = false",
+    );
     project.good(&["migrate", "--database", "app.db"]);
     let mut relay = project.start(&["run"]);
-    relay.until("the triggers exist", |_| triggers(&project) == 4);
+    relay.until("the triggers exist", |_| triggers(&project) > 0);
     project.execute("app.db", "INSERT INTO users VALUES (3, 'cy', 'z'); UPDATE users SET name = 'cyd' WHERE id = 3");
     relay.until("both changes arrive", |_| server.taken().len() == 2);
     project.execute("app.db", REBUILD);
@@ -115,7 +119,9 @@ fn a_replica_and_change_events_share_a_table() {
         project.good(&["run", "--until-idle"]);
     }
     assert_eq!(query(&project, "copy.db", "SELECT id, name FROM users"), "1|al");
-    assert_eq!(bodies(&server).iter().map(|body| body["op"].clone()).collect::<Value>(), json!(["u", "m", "d"]));
+    let mut bodies = bodies(&server);
+    bodies.sort_by_key(|body| body["source"]["seq"].as_i64());
+    assert_eq!(bodies.iter().map(|body| body["op"].clone()).collect::<Value>(), json!(["u", "m", "r", "r", "m", "d"]));
 }
 
 #[test]
@@ -167,7 +173,7 @@ fn a_snapshot_passes_a_small_outbox_and_commands_wait_for_it() {
 fn a_gap_is_reported_until_a_snapshot_has_covered_it() {
     let (project, server) = (site(SHOP), HttpServer::start());
     let app = "database = 'app.db'\nchanges = ['users', 'later']";
-    configure(&project, &server, app);
+    configure(&project, &server, &format!("{app}\nsnapshot_after_gap = false"));
     project.good(&["migrate"]);
     let reported = || {
         let checks = project.litepost(&["doctor", "--json"]).json()["checks"].as_array().unwrap().clone();
@@ -184,6 +190,10 @@ fn a_gap_is_reported_until_a_snapshot_has_covered_it() {
         assert_eq!(reported(), (1, 1));
         let step = project.json(&["status"])["capture_gaps"][0]["next_step"].as_str().unwrap().to_owned();
         if is_automatic {
+            // The default covers only later gaps.
+            configure(&project, &server, app);
+            project.good(&["run", "--until-idle"]);
+            assert_eq!(reported(), (1, 1));
             configure(&project, &server, &format!("{app}\nsnapshot_after_gap = true"));
         } else {
             project.good(&step.split('`').nth(1).unwrap().split(' ').skip(1).collect::<Vec<_>>());
@@ -192,6 +202,7 @@ fn a_gap_is_reported_until_a_snapshot_has_covered_it() {
         project.good(&["run", "--until-idle"]);
         assert_eq!(reported(), (0, 0));
     }
+    configure(&project, &server, app);
     project.execute("app.db", REBUILD);
     project.good(&["run", "--until-idle"]);
     assert_eq!(reported(), (0, 0));

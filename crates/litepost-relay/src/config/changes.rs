@@ -113,8 +113,7 @@ impl Config {
             let declared_tables = app.changes.changes.as_ref().map(|setting| &setting.value);
             let tables = declared_tables.map_or(&[][..], |DeclaredTables(tables)| tables);
             let format = app.change_format.changes_format.as_ref().map_or_default(|setting| setting.value);
-            let snapshots_after_gap =
-                app.change_format.snapshot_after_gap.as_ref().is_some_and(|setting| setting.value);
+            let snapshot_after_gap = app.change_format.snapshot_after_gap.as_ref().map(|setting| setting.value);
 
             // A relay that only has replicas may run beside the one that declares the app's change events.
             let has_only_replicas = !app.destinations.is_empty() && app.replicas.len() == app.destinations.len();
@@ -131,7 +130,8 @@ impl Config {
                     database,
                     tables,
                     format,
-                    snapshots_after_gap,
+                    snapshots_after_gap: snapshot_after_gap != Some(false),
+                    snapshots_earlier_gaps: snapshot_after_gap == Some(true),
                 });
             }
         }

@@ -3,6 +3,7 @@
 //! `litepost_core::change` describes what they store, and renders it. Invariant: when capture of a table was
 //! interrupted, the transaction that resumes it also appends an event that says so.
 
+mod displacement;
 mod plan;
 pub mod snapshot;
 mod state;
@@ -28,6 +29,8 @@ pub struct CaptureDeclaration {
     pub format: ChangeFormat,
     /// Whether a snapshot follows every interruption of capture.
     pub snapshots_after_gap: bool,
+    /// Whether one also covers the interruptions that consumers were only told of.
+    pub snapshots_earlier_gaps: bool,
 }
 
 /// The form of change events.

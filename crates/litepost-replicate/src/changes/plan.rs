@@ -6,7 +6,7 @@ use rusqlite::Connection;
 
 use super::state::{self, CaptureRecord, InstalledTrigger};
 use super::triggers::{self, CaptureTriggerBuilder, ChangeStream};
-use super::{CaptureDeclaration, CaptureGoal, CaptureReport, ChangeFormat, DeclaredTable, snapshot};
+use super::{CaptureDeclaration, CaptureGoal, CaptureReport, ChangeFormat, DeclaredTable, displacement, snapshot};
 use crate::Error;
 use crate::audit::{self, SchemaAudit};
 use crate::catalog::{self, Catalog, quote};
@@ -38,6 +38,7 @@ struct CapturePlanInputs<'a> {
     goal: CaptureGoal,
     catalog: Catalog,
     triggers: Vec<InstalledTrigger>,
+    displacement: displacement::InstalledObjects,
     audit: SchemaAudit,
     /// The tables whose snapshot is unfinished.
     unfinished_snapshots: Vec<String>,
@@ -61,6 +62,7 @@ impl CapturePlan {
                 goal,
                 catalog: catalog::read(connection)?,
                 triggers: state::read_triggers(connection)?,
+                displacement: displacement::InstalledObjects::read(connection)?,
                 audit: SchemaAudit::read(connection)?,
                 unfinished_snapshots: snapshot::unfinished(connection)?,
                 is_utf16: state::is_utf16(connection)?,
@@ -122,6 +124,9 @@ impl CapturePlan {
         // All are dropped first: the triggers of a renamed table must not count in the fingerprint under its new name.
         for trigger_name in self.steps.iter().flat_map(|step| triggers::trigger_names(&step.table_id)) {
             connection.execute_batch(&format!("DROP TRIGGER IF EXISTS main.{}", quote(&trigger_name)))?;
+        }
+        for step in &self.steps {
+            displacement::drop_objects(connection, &step.table_id)?;
         }
         for statement in self.steps.iter().flat_map(|step| &step.statements) {
             connection.execute_batch(statement)?;
@@ -186,16 +191,19 @@ impl CapturePlanInputs<'_> {
         };
         self.warn_of_self_writing_triggers(table, report);
 
-        let mut statements = CaptureTriggerBuilder { stream, table, columns: &columns, is_utf16: self.is_utf16 }
-            .create_trigger_statements(&table_id);
+        let builder = CaptureTriggerBuilder { stream, table, columns: &columns, is_utf16: self.is_utf16 };
+        let mut statements = builder.create_trigger_statements(&table_id);
+        let displacement_sql = displacement::create_statements(&builder, &table_id);
         let has_same_fingerprint = recorded_fingerprint == Some(state::fingerprint(table, &self.triggers));
         // The audit counts a gap for each migration that may have changed rows and left the fingerprint as it was.
         let is_intact = has_same_fingerprint && recorded_gaps == self.audit.gap_count(&table_id);
-        let snapshots_after_gap = self.declaration.snapshots_after_gap;
         let has_unfinished_snapshot = self.unfinished_snapshots.contains(&table_id);
-        let is_snapshot_due = needs_snapshot && snapshots_after_gap && !has_unfinished_snapshot;
-        let matches_declaration = is_recorded && installed_sql == statements && !is_snapshot_due;
-        if is_intact && (self.goal == CaptureGoal::Restore || matches_declaration) {
+        let is_snapshot_due = needs_snapshot && self.declaration.snapshots_earlier_gaps && !has_unfinished_snapshot;
+        let has_declared_triggers = installed_sql == statements;
+        // A migration may add or drop a unique index, and leave the fingerprint as it was.
+        let has_other_indexes = has_declared_triggers && self.displacement.sql_of(&table_id) != displacement_sql;
+        let matches_declaration = is_recorded && has_declared_triggers && !is_snapshot_due;
+        if is_intact && !has_other_indexes && (self.goal == CaptureGoal::Restore || matches_declaration) {
             return None;
         }
 
@@ -210,11 +218,12 @@ impl CapturePlanInputs<'_> {
             // Consumers lack nothing of a table that is new and still empty.
             needs_snapshot |= !(was_never_captured && self.has_no_rows(table));
             // The rows that an unfinished snapshot has sent may be out of date.
-            starts_snapshot = has_unfinished_snapshot || (needs_snapshot && snapshots_after_gap);
+            starts_snapshot = has_unfinished_snapshot || (needs_snapshot && self.declaration.snapshots_after_gap);
             statements.push(stream.gap_notice_sql(reason));
             report.warnings.extend(needs_snapshot.then(|| gap_warning(&table.name, cause, starts_snapshot)));
         }
         starts_snapshot |= is_snapshot_due;
+        statements.extend(displacement_sql);
 
         let columns = columns.into_iter().map(str::to_owned).collect();
         // The fingerprint is filled in once the new triggers exist.

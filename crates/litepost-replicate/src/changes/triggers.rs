@@ -95,6 +95,11 @@ impl ChangeStream<'_> {
         insert_event_sql(&topic, event_type, "NULL", &self.payload_sql('m', &literal(&format!("{json_members};"))))
     }
 
+    /// The statement that appends the deletion of a row whose image is `body_sql`.
+    pub(super) fn append_deletion_sql(&self, key_sql: &str, body_sql: &str) -> String {
+        self.append_event_sql("row.deleted", key_sql, &self.payload_sql('d', body_sql))
+    }
+
     fn append_event_sql(&self, event_type: &str, key_sql: &str, payload_sql: &str) -> String {
         insert_event_sql(&self.topic(), event_type, key_sql, payload_sql)
     }
@@ -184,16 +189,27 @@ impl CaptureTriggerBuilder<'_> {
 
         // SQLite refuses to drop a column that a trigger cannot do without. So an outer query defines `OLD` and
         // `NEW` again, as rows of NULLs, and the name of a dropped column resolves to those.
-        let null_columns =
-            self.columns.iter().map(|name| format!("NULL AS {}", quote(name))).collect::<Vec<_>>().join(", ");
-        let fallback_rows =
-            rows.iter().map(|row| format!("(SELECT {null_columns}) AS {row}")).collect::<Vec<_>>().join(", ");
+        let fallback_rows = rows.iter().map(|row| self.fallback_row_sql(row)).collect::<Vec<_>>().join(", ");
 
         let payload = format!(
             "(SELECT (SELECT {} FROM {size_cap_subquery}) FROM {fallback_rows})",
             self.stream.payload_sql(operation, &body)
         );
         self.stream.append_event_sql(event_type, &self.event_key_sql(rows[0]), &payload)
+    }
+
+    fn fallback_row_sql(&self, row: &str) -> String {
+        let null_columns: Vec<String> = self.columns.iter().map(|name| format!("NULL AS {}", quote(name))).collect();
+        format!("(SELECT {}) AS {row}", null_columns.join(", "))
+    }
+
+    /// The expression for the encoded values of the stored row that `from_clause` finds, and calls `row`.
+    pub(super) fn stored_row_sql(&self, row: &str, from_clause: &str) -> String {
+        let (body, size_cap_subquery) = self.body_sql(&[row]);
+        format!(
+            "(SELECT (SELECT (SELECT {body} FROM {size_cap_subquery}) {from_clause}) FROM {})",
+            self.fallback_row_sql(row)
+        )
     }
 
     /// The expressions for the event key and the encoded values of the row `NEW`.
@@ -268,10 +284,13 @@ impl CaptureTriggerBuilder<'_> {
         (body, size_cap_subquery)
     }
 
-    /// The event's key: the value of a single key column, or a JSON array of several.
     fn event_key_sql(&self, row: &str) -> String {
-        let values: Vec<String> = self.quoted_key_columns().map(|column| format!("{row}.{column}")).collect();
-        match values.as_slice() {
+        self.key_sql(&Vec::from_iter(self.quoted_key_columns().map(|column| format!("{row}.{column}"))))
+    }
+
+    /// The event's key: the value of a single key column, or a JSON array of several.
+    pub(super) fn key_sql(&self, values: &[String]) -> String {
+        match values {
             [value] if self.table.key_is_rowid => format!("CAST({value} AS TEXT)"),
             [value] => key_part_sql(value, ToOwned::to_owned),
             _ => {

@@ -55,7 +55,7 @@ pub(super) fn encoded_key_sql(table: &Table, row_prefix: &str, TextEncoding(text
 }
 
 /// Whether the key is the rowid, with or without an alias.
-pub(super) fn is_rowid(table: &Table) -> bool {
+pub(crate) fn is_rowid(table: &Table) -> bool {
     table.key_is_rowid || matches!(table.identity, RowIdentity::Rowid(_))
 }
 

@@ -1,6 +1,7 @@
 //! Change events, from an application's write to the event that the log reader returns.
 
 mod debezium;
+mod displacement;
 
 use litepost::lanes::LaneStore;
 use litepost::limits::{self, ByteLimit};

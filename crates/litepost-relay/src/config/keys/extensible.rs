@@ -34,7 +34,7 @@ keys! {
         #[default = "\"sqlite\""]
         changes_format: litepost_replicate::changes::ChangeFormat,
         /// Takes a [snapshot](../replicate-tables/change-events.md#snapshots) of a table whenever a migration has interrupted its change events.
-        #[default = "false"]
+        #[default = "true"]
         snapshot_after_gap: bool,
     }
 }
