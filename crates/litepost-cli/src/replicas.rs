@@ -48,7 +48,7 @@ pub(crate) fn is_cut_over(database: &OutboxLocation, replica: &ReplicaProgress) 
 pub(crate) fn warn_of_lifted_fence(name: &str) {
     let name = harmless(name);
     crate::report::say(&format!(
-        "warning: without {name}, a start with --overwrite deletes what was written to the target since the cutover; \
+        "warning: without {name}, only litepost's tables in the target keep --overwrite from deleting what was written there since the cutover; \
          delete any service or configuration that has that option"
     ));
 }

@@ -53,7 +53,7 @@ pub use health::{OldTransaction, ServerFinding, ServerHealth};
 pub use limits::EnqueueLimit;
 pub use litepost::{Cancellation, EnqueueError, NewEvent, NewPayload};
 #[doc(hidden)]
-pub use other_schemas::name_other_outboxes;
+pub use other_schemas::{NeighbouringOutbox, NeighbouringOutboxes, name_other_outboxes};
 pub use schema::{MigrationReport, SchemaState};
 #[doc(hidden)]
 pub use sequencer::{IntakeBacklog, Sequencer};

@@ -1,9 +1,11 @@
 //! What can stop replication.
 //!
-//! Invariant: no variant carries a secret, or a column value other than a primary key.
+//! Invariant: no variant carries a secret, or a column value other than a primary key and the day of one misread time.
 
 use litepost_core::Unavailable;
 use litepost_store::StoreError;
+
+use crate::destination::Obstacle;
 
 /// Why replication cannot continue. See [`Error::hint`].
 #[derive(Debug, thiserror::Error)]
@@ -36,6 +38,9 @@ pub enum Error {
     /// The source is older than the target.
     #[error("the target has changes that the source does not have: the source was restored from an older copy")]
     Restored,
+    /// A first copy or a cutover would end in wrong data, or in an application that fails.
+    #[error("{}", Vec::from_iter(.0.iter().map(Obstacle::to_string)).join(". "))]
+    Obstacles(Vec<Obstacle>),
     /// Continuing would be wrong or destructive.
     #[error("{message}")]
     Refused {
@@ -55,7 +60,7 @@ impl Error {
             Self::Restored => {
                 "put the newer source back, or run `litepost adopt --in-place` to replace the target's rows with this source's"
             }
-            Self::Source(_) | Self::Target(_) => "",
+            Self::Source(_) | Self::Target(_) | Self::Obstacles(_) => "",
             Self::Spool(_) => "free some space in the temporary directory, or set TMPDIR",
             Self::Unfit { column, .. } if column.is_empty() => {
                 "correct the row, or change what has refused it in the target, such as an index or the database's encoding; \

@@ -296,7 +296,8 @@ impl StoreError {
             Self::NotMigrated => "run `litepost migrate`",
             Self::OutboxInOtherSchema { .. } => {
                 "to use that outbox, append its parameter to `database` in litepost's configuration (with & if the URL has a ? \
-                 already), and not to a variable that the application shares; migrate only if you want a separate, empty outbox"
+                 already), and not to a variable that the application shares; for a separate, empty outbox, migrate with its schema in \
+                 the URL, as in ?schema=public"
             }
             Self::SchemaOlder { .. } => "upgrade any litepost library older than 0.1.2, then run `litepost migrate`",
             Self::SchemaNewer { .. } => "upgrade litepost; the outbox cannot be downgraded",

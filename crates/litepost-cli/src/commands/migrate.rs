@@ -182,7 +182,7 @@ fn one(
     let path = match location {
         OutboxLocation::File(path) => path,
         #[cfg(feature = "postgres")]
-        OutboxLocation::Postgres(outbox) => return Ok(postgres::migrate(&outbox.store(), limit, bytes)?),
+        OutboxLocation::Postgres(outbox) => return Ok(postgres::migrate(outbox, limit, bytes)?),
     };
     let done = migrate(path, !command.no_create, limit, command.views)?;
     for (limit, bytes) in bytes {

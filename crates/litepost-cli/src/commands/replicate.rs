@@ -320,6 +320,12 @@ fn run_on_each<T: Serialize>(
     if failures.is_empty() { Ok(results) } else { Err(CommandError::Finding) }
 }
 
+const OBSTACLES_HINT: &str = "correct what is listed above, and repeat the command";
+
+fn report_obstacle(obstacle: &litepost_replicate::destination::Obstacle) {
+    report::error(&harmless(&obstacle.message), &harmless(&obstacle.hint));
+}
+
 /// Prints SQL, indented and with its line breaks.
 fn print_statements(out: &mut BufferedStdout, statements: &[String]) -> Result<(), CommandError> {
     for statement in statements {

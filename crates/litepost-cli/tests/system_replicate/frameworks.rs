@@ -10,7 +10,8 @@ fn a_django_application_is_migrated_while_replicating_and_then_moves_to_postgres
     let on_postgres = |steps: &[&str]| python(&project, "django_site/manage.py", steps, &[("POSTGRES_PORT", &port)]);
     on_sqlite(&["install"]);
     // In SQLite, a DurationField is an ordinary bigint.
-    let command = ["replicate", "app.db", &url, "--drop-removed", "--type", "shop_order.delay=interval"];
+    let types = ["--type=shop_order.delay=interval", "--round", "--type=shop_order.total=numeric(12,2)"];
+    let command = [&["replicate", "app.db", &url, "--drop-removed"], &types[..]].concat();
     let mut running = project.start(&command);
     running.until_logged("following changes");
 

@@ -12,6 +12,8 @@ mod cutover;
 mod damaged_index;
 #[cfg(feature = "postgres")]
 mod dates;
+#[cfg(all(feature = "mysql", feature = "postgres"))]
+mod defaults;
 #[cfg(feature = "postgres")]
 mod frameworks;
 #[cfg(all(feature = "failpoints", feature = "postgres"))]
@@ -23,6 +25,8 @@ mod many;
 mod move_advice;
 #[cfg(feature = "postgres")]
 mod moving;
+#[cfg(feature = "postgres")]
+mod obstacles;
 #[cfg(feature = "postgres")]
 mod ownership;
 mod site;

@@ -36,14 +36,25 @@ fn the_applications_tables_in_another_schema_are_noticed() {
         (format!("{NOTES}; CREATE TABLE app.users (id int, email text, role text, phone text)"), "", false),
     ] {
         reset_target(&server, &target_sql);
-        for output in move_to(&site(SOURCE), &format!("{}{query}", server.url())) {
-            assert_eq!(
-                output.matches("with ?schema=app").count(),
-                usize::from(is_noticed),
-                "{target_sql} {query}: {output}"
-            );
+        let (project, url) = (site(SOURCE), format!("{}{query}", server.url()));
+        for flags in &MOVE_STEPS[..if is_noticed { 2 } else { 4 }] {
+            let output = project.output(i32::from(is_noticed), &[&["replicate", "app.db", &url], *flags].concat());
+            assert_eq!(output.contains("with ?schema=app"), is_noticed, "{target_sql} {query}: {output}");
         }
     }
+}
+
+#[test]
+fn another_schema_stops_the_cutover_but_not_a_running_replica() {
+    let (server, project) = (postgres(), site(SOURCE));
+    let replicate = |code, flag| project.output(code, &["replicate", "app.db", &server.url(), flag]);
+    replicate(0, "--until-idle");
+    server.psql("CREATE SCHEMA app; CREATE TABLE app.notes (id int); CREATE TABLE app.users (id int, email text)");
+
+    has(&replicate(1, "--cutover"), &["with ?schema=app"]);
+    project.execute("app.db", "INSERT INTO notes VALUES (1)");
+    replicate(0, "--until-idle");
+    assert_eq!(server.psql("SELECT id FROM public.notes"), "1");
 }
 
 #[test]

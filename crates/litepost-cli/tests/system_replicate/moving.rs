@@ -182,13 +182,11 @@ fn time_zones_are_remembered_and_every_start_names_excluded_values() {
         )
     };
     run(&["--time-zone", "America/Chicago", "--time-zone", "t.made=UTC", "--until-idle"]);
-    for flags in [&["--exclude", "t.secret", "--until-idle"][..], &["--until-idle"]] {
-        has(
-            &run(flags),
-            &["keeping --time-zone t.made=UTC", "note: column t.secret is left out", r#"SET "secret" = NULL"#],
-        );
-        assert_eq!(hours(), "15|9");
-    }
+    let output = run(&["--exclude", "t.secret", "--until-idle"]);
+    has(&output, &["keeping --time-zone t.made=UTC", "note: column t.secret is left out now"]);
+    server.psql("UPDATE t SET secret = 'earlier'");
+    has(&run(&["--until-idle"]), &["keeping --time-zone t.made=UTC", r#"SET "secret" = NULL"#]);
+    assert_eq!(hours(), "15|9");
     run(&["--verify"]);
     run(&["--new-selection", "--until-idle"]);
     assert_eq!(hours(), "9|9");

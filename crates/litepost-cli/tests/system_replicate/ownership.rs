@@ -79,12 +79,49 @@ fn overwrite_in_a_configuration_does_not_undo_a_cutover() {
     app.project.configure(&format!("[app.shop]\ndatabase = 'app.db'\n[app.shop.replica.pg]\n{replica}"));
 
     for arguments in [["run", "--until-idle"], ["replicate", "--repair"]] {
-        has(&app.project.output(1, &arguments), &["the replica was cut over"]);
+        has(&app.project.output(1, &arguments), &["the source was cut over"]);
     }
     assert_eq!(app.target_rows("orders"), "1\n2");
 
     app.project.output(0, &["replicate", "--repair", "--overwrite"]);
     assert_eq!(app.target_rows("orders"), "1");
+}
+
+#[test]
+fn only_an_explicit_repair_replaces_what_was_written_after_a_cutover() {
+    for (source, query, is_removed) in
+        [("app.db", "", true), ("app.db", "?application_name=b", false), ("backup.db", "", false)]
+    {
+        let rows = "INSERT INTO orders VALUES (1)";
+        let app = Application::new(ORDERS, rows, "");
+        app.project.execute("backup.db", &format!("{ORDERS} {rows}"));
+        app.replicate(0, &["--until-idle"]);
+        app.replicate(0, &["--cutover"]);
+        app.server.psql("INSERT INTO orders VALUES (2)");
+        if is_removed {
+            app.replicate(0, &["--remove"]);
+        }
+
+        let url = app.server.url() + query;
+        let replicate = |code, flag| app.project.output(code, &["replicate", source, &url, "--overwrite", flag]);
+        has(&replicate(1, "--until-idle"), &["--repair --overwrite"]);
+        assert_eq!(app.target_rows("orders"), "1\n2", "{source} {query}");
+
+        replicate(0, "--repair");
+        assert_eq!(app.target_rows("orders"), "1", "{source} {query}");
+    }
+}
+
+#[test]
+fn a_repeated_rehearsal_starts_with_a_repair() {
+    let app = Application::new(ORDERS, "INSERT INTO orders VALUES (1)", "INSERT INTO orders VALUES (9)");
+    for number in [2, 3] {
+        let backup = format!("backup{number}.db");
+        app.project.execute(&backup, &format!("{ORDERS} INSERT INTO orders VALUES ({number})"));
+        app.project.output(0, &["replicate", &backup, &app.server.url(), "--repair", "--overwrite"]);
+        app.project.output(0, &["replicate", &backup, &app.server.url(), "--cutover"]);
+        assert_eq!(app.target_rows("orders"), number.to_string());
+    }
 }
 
 #[test]
@@ -104,11 +141,8 @@ fn status_does_not_advise_lifting_the_fence_and_removal_warns() {
     let status = app.project.output(0, &["status", "--database", "app.db"]);
     assert!(status.contains("was cut over") && !status.contains("--remove"), "{status}");
 
-    has(&app.replicate(0, &["--remove", "--dry-run"]), &["--overwrite deletes what was written"]);
-    has(
-        &app.project.output(0, &["forget", "shop.pg", "--database", "app.db"]),
-        &["--overwrite deletes what was written"],
-    );
+    has(&app.replicate(0, &["--remove", "--dry-run"]), &["keep --overwrite from deleting"]);
+    has(&app.project.output(0, &["forget", "shop.pg", "--database", "app.db"]), &["keep --overwrite from deleting"]);
 }
 
 #[test]
@@ -124,7 +158,8 @@ fn a_fenced_source_can_fill_a_second_target() {
     let app = Application::moved_without_records();
     app.project.execute("second.db", &format!("{ORDERS} INSERT INTO orders VALUES (9)"));
 
-    app.project.output(0, &["replicate", "app.db", "second.db", "--overwrite", "--until-idle"]);
+    app.project.output(1, &["replicate", "app.db", "second.db", "--overwrite", "--until-idle"]);
+    app.project.output(0, &["replicate", "app.db", "second.db", "--overwrite", "--repair"]);
     assert_eq!(query(&app.project, "second.db", "SELECT id FROM orders"), "1");
 }
 
@@ -188,9 +223,8 @@ fn migration_histories_stay_and_are_named_as_not_compared() {
         format!("INSERT INTO version VALUES (1, {number}); INSERT INTO payload_migrations VALUES ({number})")
     };
     let app = Application::new(&schema, &rows(1), &rows(2));
-    has(&app.replicate(1, &["--dry-run"]), &["--exclude a table that holds the migration history"]);
 
-    app.replicate(0, &["--overwrite", "--exclude", "payload_migrations", "--until-idle"]);
+    app.replicate(0, &["--overwrite", "--until-idle"]);
     has(&app.replicate(0, &["--verify"]), &["version is not compared", "payload_migrations is not compared"]);
     let answer =
         app.project.litepost(&["replicate", "app.db", &app.server.url(), "--name=shop.pg", "--verify", "--json"]);

@@ -76,6 +76,12 @@ impl PostgresOutbox {
         async move { address.connect(CONNECT_TIMEOUT).await.map_err(|outage| outage.message) }
     }
 
+    /// Whether the URL selects one schema.
+    #[must_use]
+    pub fn names_schema(&self) -> bool {
+        self.url().address.names_schema()
+    }
+
     /// The outbox's store, which connects on demand through a shared pool.
     #[must_use]
     pub fn store(&self) -> PostgresStore {

@@ -260,8 +260,9 @@ pub(super) fn temporary_key_clause(server: &ServerProfile, layout: &TableLayout)
 
 /// Saves the values of the columns that the source does not have, and restores them to the rows that are copied again.
 fn preserve_extra_values(server: &ServerProfile, layout: &TableLayout, reset: &mut TableResetSql) {
+    let is_kept = |column: &&ExistingColumn| !column.is_generated && !layout.cleared_columns.contains(&column.name);
     let extra_names: Vec<&str> =
-        layout.extra_columns.iter().filter(|column| !column.is_generated).map(|column| column.name.as_str()).collect();
+        layout.extra_columns.iter().filter(is_kept).map(|column| column.name.as_str()).collect();
     // A backup is useful only if rows are deleted, and the primary key can match the old rows with the new ones.
     if extra_names.is_empty()
         || !layout.may_delete_rows

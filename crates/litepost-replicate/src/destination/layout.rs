@@ -19,7 +19,7 @@ use super::session::{TargetSession, TransactionStep};
 use super::shared::{self, SourceTag};
 use super::type_map::TypeMap;
 use super::value::TypeKind;
-use super::{ReplicaOwner, ReplicaSchema, refused, time_check};
+use super::{ReplicaOwner, ReplicaSchema, leftovers, refused, time_check};
 use crate::table::{Column, ROWID_COLUMN, Table};
 use crate::{Error, TimeZones};
 
@@ -46,6 +46,8 @@ pub(super) struct TableLayout {
     /// The target's other columns that stay, and those that are dropped.
     pub(super) extra_columns: Vec<ExistingColumn>,
     pub(super) dropped_columns: Vec<String>,
+    /// Those of `extra_columns` whose values the next reset removes.
+    pub(super) cleared_columns: Vec<String>,
     /// Whether it must be reset before it is written.
     pub(super) needs_copy: bool,
     /// Whether it has been reset since `existing_table` was read.
@@ -200,6 +202,11 @@ impl ReplicaLayout {
         self.tables.get(table).ok_or_else(|| misuse_error(&format!("table {table} is not part of the replica")))
     }
 
+    /// Whether this source has filled none of the tables yet.
+    pub(super) fn is_first_copy(&self) -> bool {
+        self.tables.values().all(|layout| layout.current_record.is_none())
+    }
+
     /// The layout of a table that may be written.
     pub(super) fn writable_table(&self, table: &str) -> Result<&TableLayout, Error> {
         let layout = self.planned_table(table)?;
@@ -289,7 +296,8 @@ pub(super) fn read_layouts(
             owner,
             options,
             schema.overwrite,
-        )?;
+        )?
+        .with_stored_record(stored_record);
         ownerships.push((name.to_owned(), ownership));
         // The target's own migration history is left alone, as is a filled table that is only named like one.
         if matches!(ownership, TableOwnership::MigrationHistory | TableOwnership::Uncopied) {
@@ -305,6 +313,7 @@ pub(super) fn read_layouts(
         // every table is copied anyway.
         layout.needs_copy |= options.has_position && layout.has_other_epoch();
         apply_cutover_state(&mut layout, schema.overwrite, options);
+        layout.cleared_columns = leftovers::newly_excluded_columns(&server, schema, &layout, &options.copied_columns);
         // A free table is missing, empty or already this replica's, so it has no rows to overwrite.
         layout.may_delete_rows |= schema.overwrite && ownership != TableOwnership::Free;
         layouts.refusals.extend(
@@ -414,6 +423,7 @@ pub(super) fn initial_layout(
         stored_record: None,
         extra_columns: Vec::new(),
         dropped_columns: Vec::new(),
+        cleared_columns: Vec::new(),
         needs_copy: false,
         was_reset: false,
         is_handed_over: false,
@@ -478,7 +488,8 @@ fn apply_cutover_state(layout: &mut TableLayout, overwrite: bool, options: &Layo
 
     // `overwrite` takes a table back if its columns have changed, or in any case with `allows_discarding`.
     // An `overwrite` that was already set before the cutover is no request to undo it.
-    let undoes_cutover = overwrite && !current_record.overwrote && (is_retyped || options.allows_discarding);
+    let corrects_type = is_retyped && !options.keeps_cut_over_tables;
+    let undoes_cutover = overwrite && !current_record.overwrote && (corrects_type || options.allows_discarding);
     layout.is_handed_over = !undoes_cutover;
 
     // The cutover has removed the key that litepost gave a table without one, which is no reason to copy it again.
@@ -582,6 +593,9 @@ pub(super) fn build_column_layout(
         layout.planned_record.forms.extend(codec.key_form.clone().map(|form| (name.clone(), form)));
     }
 
+    let time_sample = type_map.schema.time_sample(table, column_index);
+    codec.has_unix_nanoseconds = time_sample.is_some_and(|sample| sample.has_unix_nanoseconds);
+
     Ok(ColumnLayout {
         name,
         sql_type,
@@ -589,7 +603,7 @@ pub(super) fn build_column_layout(
         is_key,
         is_generated: existing_column.is_some_and(|existing_column| existing_column.is_generated),
         change,
-        recognised_unit: type_map.schema.time_sample(table, column_index).and_then(|sample| sample.recognised_unit),
+        recognised_unit: time_sample.and_then(|sample| sample.recognised_unit),
     })
 }
 

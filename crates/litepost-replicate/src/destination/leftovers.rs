@@ -1,12 +1,38 @@
 //! Finds values in the target that were copied before their table or column was left out.
 //!
-//! Invariant: nothing is removed. The user gets the statement that does it.
+//! Invariant: values are removed only by the copy with which a column's exclusion begins. The target may have written any
+//! others, so the user gets the statement that removes them.
 
+use super::dialect::ServerProfile;
+use super::existing::ExistingColumn;
 use super::layout::{ReplicaLayout, TableLayout};
 use super::ledger::{self, TableRecord};
 use super::session::TargetSession;
-use super::{ReplicaOwner, ReplicaSchema, existing, ownership};
+use super::{CopiedColumns, ReplicaOwner, ReplicaSchema, existing, ownership};
 use crate::Error;
+
+/// The target's columns that the table's last copy has filled, and that are excluded now.
+pub(super) fn newly_excluded_columns(
+    server: &ServerProfile,
+    schema: &ReplicaSchema,
+    layout: &TableLayout,
+    copied_columns: &CopiedColumns,
+) -> Vec<String> {
+    let table = &layout.source.name;
+    let (Some(record), Some(copied_names)) = (&layout.current_record, copied_columns.get(table)) else {
+        return Vec::new();
+    };
+
+    let is_newly_excluded = |column: &&ExistingColumn| {
+        let is_same_column = |name: &String| server.column_name(name).eq_ignore_ascii_case(&column.name);
+        let was_copied = record.types.contains_key(&column.name)
+            && copied_names.as_ref().is_none_or(|names| names.iter().any(is_same_column));
+        let is_required_by_application = column.not_null && !layout.is_created_by_litepost();
+        was_copied && !is_required_by_application && schema.excludes(server, table, &column.name)
+    };
+    let columns = layout.extra_columns.iter().filter(|_| layout.needs_copy && !record.cut_over);
+    columns.filter(is_newly_excluded).map(|column| column.name.clone()).collect()
+}
 
 /// A note for each table and column that is left out now, but still has copied values in the target.
 pub(super) fn find_leftovers(
@@ -65,7 +91,13 @@ fn leftover_column_notes(
     let mut notes = Vec::new();
     for column in layout.extra_columns.iter().filter(|column| layout.planned_record.types.contains_key(&column.name)) {
         let name = server.quote(&column.name);
-        if schema.excludes(&server, &layout.source.name, &column.name)
+        if layout.cleared_columns.contains(&column.name) {
+            let table = &layout.source.name;
+            notes.push(format!(
+                "column {table}.{} is left out now, so its values are removed from the target",
+                column.name
+            ));
+        } else if schema.excludes(&server, &layout.source.name, &column.name)
             && !session.query(&format!("SELECT 1 FROM {table} WHERE {name} IS NOT NULL LIMIT 1"))?.is_empty()
         {
             let removal_sql = if layout.is_created_by_litepost() {

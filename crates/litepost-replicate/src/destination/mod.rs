@@ -18,6 +18,7 @@ mod layout;
 mod ledger;
 mod leftovers;
 mod notes;
+mod obstacles;
 mod other_schema;
 mod ownership;
 mod plan;
@@ -39,6 +40,7 @@ use std::collections::{BTreeMap, BTreeSet};
 pub use self::address::TargetAddress;
 pub use self::history::MigrationHistory;
 pub(crate) use self::notes::NOT_COMPARED_SUFFIX;
+pub use self::obstacles::Obstacle;
 pub(crate) use self::ownership::{UNCOPIED_HINT, UNCOPIED_REASON};
 pub use self::schema::ReplicaSchema;
 pub use self::shared::SourceTag;
@@ -108,6 +110,9 @@ pub struct CompatibilityProblem {
 /// Returns some of the rows of a source table that follow a key; none at the end of the table.
 pub type NextRows<'a> = &'a mut dyn FnMut(&str, Option<&RowKey>) -> Result<Vec<SourceRow>, Error>;
 
+/// By table, the source's columns that its last copy has filled; `None` if the replica excluded nothing then.
+pub type CopiedColumns = BTreeMap<String, Option<Vec<String>>>;
+
 /// How a source row differs from the target's.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RowDifference {
@@ -132,6 +137,8 @@ pub struct CutoverReport {
     pub inboxes: Vec<String>,
     /// Whether `overwrite` was set before, and so cannot undo this cutover.
     pub is_final: bool,
+    /// Why the cutover would fail. Only a dry run succeeds while there are any.
+    pub obstacles: Vec<Obstacle>,
 }
 
 impl CutoverReport {
@@ -170,11 +177,20 @@ pub trait ReplicaTarget: Send {
     /// Describes the values that were copied before their table or column was left out. Needs a plan, and may read whole tables.
     fn leftovers(&mut self) -> Result<Vec<String>, Error>;
 
-    /// A note if another schema seems to have the application's tables. Needs a plan.
+    /// A note if another schema seems to have the application's tables, after the first copy. Needs a plan.
     #[doc(hidden)]
     fn other_schema_note(&mut self) -> Result<Option<String>, Error> {
         Ok(None)
     }
+
+    /// Why the first copy must not begin; none once it has. Needs [`ReplicaTarget::check_times`].
+    fn first_copy_obstacles(&mut self) -> Result<Vec<Obstacle>, Error>;
+
+    /// Why the remaining tables must not be handed over. Needs [`ReplicaTarget::check_times`].
+    fn cutover_obstacles(&mut self) -> Result<Vec<Obstacle>, Error>;
+
+    /// From the next plan until the next commit, a reset removes the values of those of these columns that are excluded.
+    fn set_copied_columns(&mut self, columns: CopiedColumns);
 
     /// Checks the units of the numbers that become times, against samples from `source`. Later errors name the unit
     /// that a sample suggests. Needs a plan.
@@ -200,6 +216,9 @@ pub trait ReplicaTarget: Send {
 
     /// From the next plan on, `overwrite` takes back every table that was cut over, and not only those with a new column or type.
     fn allow_discarding(&mut self) {}
+
+    /// From the next plan on, `overwrite` takes back no table that was cut over.
+    fn keep_cut_over_tables(&mut self);
 
     /// From the next plan on, refuses rows that this source is not recorded to have written, even with `overwrite`.
     fn protect_rows(&mut self) {}

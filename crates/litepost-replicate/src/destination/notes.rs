@@ -4,10 +4,11 @@ use litepost_sql::dialect::Dialect;
 
 use super::ReplicaSchema;
 use super::dialect::ServerProfile;
-use super::layout::{ColumnChange, ReplicaLayout, TableLayout};
+use super::existing::ExistingColumn;
+use super::layout::{ColumnChange, ColumnLayout, ReplicaLayout, TableLayout};
 use super::ownership::{UNCOPIED_HINT, UNCOPIED_REASON};
 use super::value::TypeKind;
-use crate::table::ROWID_COLUMN;
+use crate::table::{Column, ROWID_COLUMN};
 
 /// Ends the note about a column that a comparison leaves out.
 pub(crate) const NOT_COMPARED_SUFFIX: &str = "is generated in the target, and is not compared";
@@ -36,6 +37,7 @@ pub(super) fn startup_notes(layouts: &ReplicaLayout, server: &ServerProfile, sch
 pub(super) fn lasting_notes(layouts: &ReplicaLayout, server: &ServerProfile, schema: &ReplicaSchema) -> Vec<String> {
     const OLD_DATA_HINT: &str =
         "the target keeps its old data; drop it there, or use --drop-removed if litepost created the table";
+    const EXCLUDED_COLUMN_HINT: &str = "stays in the target's table";
 
     // `uncopied_tables` are only named like a migration history, and hold the application's own rows in the target.
     let migration_table_note = |name: &String| {
@@ -59,10 +61,10 @@ pub(super) fn lasting_notes(layouts: &ReplicaLayout, server: &ServerProfile, sch
         // The record has a type for every column that was ever replicated.
         let obsolete_columns =
             layout.extra_columns.iter().filter(|column| layout.planned_record.types.contains_key(&column.name));
-        notes.extend(
-            obsolete_columns
-                .map(|column| format!("column {table}.{} is no longer replicated, but {OLD_DATA_HINT}", column.name)),
-        );
+        notes.extend(obsolete_columns.map(|ExistingColumn { name, .. }| {
+            let hint = if schema.excludes(server, table, name) { EXCLUDED_COLUMN_HINT } else { OLD_DATA_HINT };
+            format!("column {table}.{name} is no longer replicated, but {hint}")
+        }));
         // Verification skips the values that the target generates itself.
         let generated_columns = layout
             .source
@@ -73,9 +75,7 @@ pub(super) fn lasting_notes(layouts: &ReplicaLayout, server: &ServerProfile, sch
         notes.extend(
             generated_columns.map(|(column, _)| format!("column {table}.{} {NOT_COMPARED_SUFFIX}", column.name)),
         );
-        if schema.is_django() && layout.is_created_by_litepost() && layout.source_tag.is_none() {
-            add_django_notes(layout, server, &mut notes);
-        }
+        add_django_notes(layout, server, schema, &mut notes);
     }
     notes
 }
@@ -133,14 +133,29 @@ fn add_table_notes(layout: &TableLayout, server: &ServerProfile, notes: &mut Vec
     }
 }
 
-/// Django's tables in SQLite tell neither a duration from a `bigint`, nor how many places a decimal has.
-fn add_django_notes(layout: &TableLayout, server: &ServerProfile, notes: &mut Vec<String>) {
+/// The columns of a Django source whose types litepost chooses.
+pub(super) fn untyped_django_columns<'a>(
+    layout: &'a TableLayout,
+    schema: &ReplicaSchema,
+) -> impl Iterator<Item = (&'a Column, &'a ColumnLayout)> + use<'a> {
     let table = &layout.source;
-    for (column, target_column) in table.columns.iter().zip(&layout.target_columns) {
-        if column.target_type.is_some() || table.foreign_keys.iter().any(|key| key.columns.contains(&column.name)) {
-            continue;
-        }
+    let chooses_types = schema.is_django() && layout.is_created_by_litepost() && layout.source_tag.is_none();
+    table.columns.iter().zip(&layout.target_columns).filter(move |(column, _)| {
+        let is_foreign_key = table.foreign_keys.iter().any(|key| key.columns.contains(&column.name));
+        chooses_types && column.target_type.is_none() && !is_foreign_key
+    })
+}
 
+/// Whether one of [`untyped_django_columns`] is a `DecimalField`.
+pub(super) fn is_django_decimal(column: &Column, target_column: &ColumnLayout) -> bool {
+    column.declared.eq_ignore_ascii_case("decimal")
+        && matches!(target_column.codec.kind, TypeKind::Decimal(_) | TypeKind::Double)
+}
+
+/// Django's tables in SQLite tell neither a duration from a `bigint`, nor how many places a decimal has.
+fn add_django_notes(layout: &TableLayout, server: &ServerProfile, schema: &ReplicaSchema, notes: &mut Vec<String>) {
+    let table = &layout.source;
+    for (column, target_column) in untyped_django_columns(layout, schema) {
         let name = format!("{}.{}", table.name, column.name);
         let choose_remedy = |after_cutover: &str, flags: String| {
             if layout.is_handed_over {
@@ -158,7 +173,7 @@ fn add_django_notes(layout: &TableLayout, server: &ServerProfile, notes: &mut Ve
                 );
                 notes.push(format!("if {name} is a DurationField, Django cannot use it as bigint: {remedy}"));
             }
-            ("decimal", TypeKind::Decimal(_) | TypeKind::Double) => {
+            _ if is_django_decimal(column, target_column) => {
                 let remedy = choose_remedy(
                     "alter its type to numeric(MAX_DIGITS,DECIMAL_PLACES) in the target",
                     format!("--round --type '{name}=numeric(MAX_DIGITS,DECIMAL_PLACES)'"),

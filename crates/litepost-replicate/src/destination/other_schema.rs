@@ -2,6 +2,7 @@
 //!
 //! Invariant: a table's name alone is no evidence, because hosted services have tables such as `auth.users`.
 
+use super::Obstacle;
 use super::dialect::ServerProfile;
 use super::layout::{ReplicaLayout, TableLayout};
 use super::session::{StepFault, TargetSession, integer_at, text_at};
@@ -20,7 +21,7 @@ const COUNT_MATCHES_SQL: &str = "SELECT nspname::text, count(DISTINCT table_name
 
 /// Names a schema that has more than half of the tables that litepost creates in `public`, unless the user has chosen
 /// `public`.
-pub(super) fn find_note(session: &mut dyn TargetSession, layouts: &ReplicaLayout) -> Result<Option<String>, StepFault> {
+pub(super) fn find(session: &mut dyn TargetSession, layouts: &ReplicaLayout) -> Result<Option<Obstacle>, StepFault> {
     let server = session.server();
     let is_created = |layout: &&TableLayout| layout.is_created_by_litepost() && layout.source_tag.is_none();
     let created_tables: Vec<String> =
@@ -33,7 +34,7 @@ pub(super) fn find_note(session: &mut dyn TargetSession, layouts: &ReplicaLayout
     let rows = match session
         .query(&format!("WITH created (table_name, source_columns) AS (VALUES {values}) {COUNT_MATCHES_SQL}"))
     {
-        // A note must not stop a replica.
+        // A catalog that cannot be read is no evidence.
         Err(StepFault::Rejected { .. }) => return Ok(None),
         result => result?,
     };
@@ -43,10 +44,16 @@ pub(super) fn find_note(session: &mut dyn TargetSession, layouts: &ReplicaLayout
     let match_count = usize::try_from(integer_at(best_row, 1)).unwrap_or_default();
     let created_count = created_tables.len();
     Ok((2 * match_count > created_count).then(|| {
-        format!(
-            "the schema {schema} has {match_count} of the {created_count} tables that litepost creates in public, and gets \
-             no rows; if the application uses that schema, replicate to the URL with ?schema={} instead",
-            litepost_store::quote::url_value(&schema)
+        Obstacle::new(
+            format!(
+                "the schema {schema} has {match_count} of the {created_count} tables that litepost creates in public, and \
+                 gets no rows"
+            ),
+            format!(
+                "if the application uses that schema, replicate to the URL with ?schema={} instead; otherwise add \
+                 ?schema=public",
+                litepost_store::quote::url_value(&schema)
+            ),
         )
     }))
 }

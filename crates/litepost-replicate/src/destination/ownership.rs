@@ -15,6 +15,31 @@ pub(crate) const UNCOPIED_REASON: &str = "the target has rows of its own in it";
 pub(crate) const UNCOPIED_HINT: &str = "start the replica again with --overwrite to replace them, or with --exclude \
     version if the table is a migration history";
 
+const AFTER_CUTOVER_HINT: &str = "if the application runs on the target, delete this replica's service or configuration; \
+    --repair --overwrite copies the source again, which deletes everything written to any replicated table since the cutover";
+
+/// The tables that no replica may fill: what is wrong with one and with several, and what to do.
+const UNUSABLE_TABLES: [(TableOwnership, &str, &str, &str); 3] = [
+    (
+        TableOwnership::NotATable,
+        "is not a table with transactions",
+        "are not tables with transactions",
+        "drop it, leave the table out, or in MySQL convert it to InnoDB",
+    ),
+    (
+        TableOwnership::Diverted,
+        "has inheriting tables, an INSTEAD rule or row-level security, so a write could miss its row or reach another",
+        "have inheriting tables, INSTEAD rules or row-level security, so a write could miss its row or reach another",
+        "until the cutover, use NO INHERIT, DISABLE RULE, or a role that the policies do not restrict; or leave the table out",
+    ),
+    (
+        TableOwnership::ManySources,
+        "holds the rows of many sources",
+        "hold the rows of many sources",
+        "add this file as one of them with --source-column and --source, or use another database or schema",
+    ),
+];
+
 /// Why a replica cannot start.
 #[derive(Clone, Debug)]
 pub(super) struct StartRefusal {
@@ -30,6 +55,8 @@ pub(super) enum TableOwnership {
     /// See [`ExistingTable::diverts_writes`].
     Diverted,
     OtherSource,
+    /// A cutover has handed it to the application, and this source has no valid record of it.
+    CutOver,
     /// It has a source column.
     ManySources,
     /// It has rows that litepost did not write.
@@ -87,7 +114,8 @@ pub(super) fn determine_ownership(
         None if session.query(&any_row_query)?.is_empty() => TableOwnership::Free,
         None if is_server && !existing.has_litepost_marker && is_migration_history(name) => {
             // The name alone is not proof: a table called `version` may hold the application's data.
-            if options.protects_cut_over_rows || !is_application_version_table(name, existing) {
+            let is_fenced = options.protects_cut_over_rows && !options.keeps_cut_over_tables;
+            if is_fenced || !is_application_version_table(name, existing) {
                 TableOwnership::MigrationHistory
             } else if overwrite {
                 TableOwnership::Application
@@ -98,6 +126,15 @@ pub(super) fn determine_ownership(
         }
         None => TableOwnership::Application,
     })
+}
+
+impl TableOwnership {
+    /// Takes the record under the table's name into account, which may be any source's, or describe a table that the
+    /// application's migrations have rebuilt since.
+    pub(super) fn with_stored_record(self, record: Option<&TableRecord>) -> Self {
+        let was_cut_over = record.is_some_and(|record| record.cut_over);
+        if was_cut_over && matches!(self, Self::OtherSource | Self::Application) { Self::CutOver } else { self }
+    }
 }
 
 /// Gitea's table `version` has the schema's version in a column of that name. Trac's lists a product's releases.
@@ -122,6 +159,7 @@ fn is_migration_history(name: &str) -> bool {
     match words[..] {
         ["version"] | ["db", "version"] => true,
         ["schema" | "atlas"] => false,
+        ["payload", ..] => words == ["payload", "migrations"],
         _ => {
             words.iter().any(is_specific)
                 && words.iter().all(|word| is_specific(word) || list_contains(GENERIC_WORDS, word))
@@ -163,27 +201,20 @@ pub(super) fn check_tables(
         "have rows, and litepost did not create them",
     );
 
-    // `--overwrite` does not lift the next three refusals.
-    let not_a_table_message = describe_tables(
-        TableOwnership::NotATable,
-        "is not a table with transactions",
-        "are not tables with transactions",
+    let cut_over_message = describe_tables(
+        TableOwnership::CutOver,
+        "belongs to the application since a cutover",
+        "belong to the application since a cutover",
     );
-    let hint = "drop it, leave the table out, or in MySQL convert it to InnoDB";
-    let mut refusals = Vec::from_iter(not_a_table_message.map(|message| StartRefusal { message, hint }));
 
-    let diverted_message = describe_tables(
-        TableOwnership::Diverted,
-        "has inheriting tables, an INSTEAD rule or row-level security, so a write could miss its row or reach another",
-        "have inheriting tables, INSTEAD rules or row-level security, so a write could miss its row or reach another",
-    );
-    let hint = "until the cutover, use NO INHERIT, DISABLE RULE, or a role that the policies do not restrict; or leave the table out";
-    refusals.extend(diverted_message.map(|message| StartRefusal { message, hint }));
-
-    let shared_message =
-        describe_tables(TableOwnership::ManySources, "holds the rows of many sources", "hold the rows of many sources");
-    let hint = "add this file as one of them with --source-column and --source, or use another database or schema";
-    refusals.extend(shared_message.map(|message| StartRefusal { message, hint }));
+    // `--overwrite` does not lift these refusals.
+    let refusal = |(ownership, singular, plural, hint)| {
+        describe_tables(ownership, singular, plural).map(|message| StartRefusal { message, hint })
+    };
+    let mut refusals: Vec<_> = UNUSABLE_TABLES.into_iter().filter_map(refusal).collect();
+    if !(schema.overwrite && options.allows_discarding) {
+        refusals.extend(cut_over_message.clone().map(|message| StartRefusal { message, hint: AFTER_CUTOVER_HINT }));
+    }
 
     // After a cutover, rows without a record may be the application's live data.
     if options.protects_cut_over_rows {
@@ -192,7 +223,7 @@ pub(super) fn check_tables(
     let must_spare_other_sources = options.spares_other_sources || options.protects_cut_over_rows;
     let has_rows_message = has_rows_message.filter(|_| !options.protects_cut_over_rows);
     if schema.overwrite && !(must_spare_other_sources && other_source_message.is_some()) {
-        let messages = other_source_message.into_iter().chain(has_rows_message);
+        let messages = other_source_message.into_iter().chain(cut_over_message).chain(has_rows_message);
         return (refusals, messages.map(|note| note + "; the rows are replaced").collect());
     }
 
@@ -228,11 +259,10 @@ fn unrecorded_after_cutover(tables: &[(String, TableOwnership)]) -> Option<Start
 
     (!names.is_empty()).then(|| StartRefusal {
         message: format!(
-            "the replica was cut over, and the target has rows that may be the application's in these tables: {}",
+            "the source was cut over, and the target has rows that may be the application's in these tables: {}",
             names.join(", ")
         ),
-        hint: "if the application runs on the target, delete this replica's service or configuration; --repair \
-               --overwrite copies the source again, which deletes everything written to any replicated table since the cutover",
+        hint: AFTER_CUTOVER_HINT,
     })
 }
 
@@ -250,7 +280,7 @@ pub(super) fn cut_over_error(layout: &TableLayout) -> Error {
         (false, _) => "use --repair --overwrite",
     };
     let (change, undo_hint) = if current_record.zones == layout.planned_record.zones {
-        ("has changed in the source", "")
+        ("has changed in the source or has a new replica", "")
     } else {
         ("has another time zone now", "give the earlier zone again, or ")
     };

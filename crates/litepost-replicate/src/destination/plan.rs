@@ -12,7 +12,7 @@ pub(super) fn build_target_plan(layouts: &ReplicaLayout, server: &ServerProfile,
 
     // The first copy is committed in parts only if it includes every table. So while no table has been filled, it also
     // lists `histories`: the target's own migration history tables, to which writes are ignored.
-    if !layouts.tables.is_empty() && layouts.tables.values().all(|layout| layout.current_record.is_none()) {
+    if !layouts.tables.is_empty() && layouts.is_first_copy() {
         plan.copy.clone_from(&plan.histories);
     }
     let cut_over_tables = layouts.tables.values().filter(|layout| layout.is_handed_over);

@@ -16,10 +16,12 @@ use super::shared::{self, SharedTableAccess};
 use super::time_check::{self, TimeExample, TimeNotes};
 use super::writer::{TargetWriter, WriteFailure};
 use super::{
-    CompatibilityProblem, CutoverReport, MigrationHistory, NextRows, ReplicaOwner, ReplicaPosition, ReplicaSchema,
-    ReplicaTarget, RowDifference, TargetPlan,
+    CompatibilityProblem, CopiedColumns, CutoverReport, MigrationHistory, NextRows, Obstacle, ReplicaOwner,
+    ReplicaPosition, ReplicaSchema, ReplicaTarget, RowDifference, TargetPlan,
 };
-use super::{constraints, cutover, ddl, leftovers, notes, other_schema, plan, refused, round_trip, scan, verify};
+use super::{
+    constraints, cutover, ddl, leftovers, notes, obstacles, other_schema, plan, refused, round_trip, scan, verify,
+};
 use crate::table::{RowKey, SourceRow};
 use crate::{Error, TimeZones};
 
@@ -405,6 +407,7 @@ impl SqlReplica {
         let guard_if_sent = self.ledger.advance_step(&locked_row, &final_row);
         self.writer.commit(guard_if_unsent, guard_if_sent)?;
         self.ledger_row = Some(final_row);
+        self.options.copied_columns.clear();
 
         if after_commit_steps.is_empty() { Ok(()) } else { self.commit_separately(after_commit_steps) }
     }
@@ -440,7 +443,24 @@ impl ReplicaTarget for SqlReplica {
     }
 
     fn other_schema_note(&mut self) -> Result<Option<String>, Error> {
-        Ok(other_schema::find_note(self.writer.session()?, &self.layouts)?)
+        let obstacle = other_schema::find(self.writer.session()?, &self.layouts)?;
+        Ok(obstacle.filter(|_| !self.layouts.is_first_copy()).map(|obstacle| obstacle.to_string()))
+    }
+
+    fn first_copy_obstacles(&mut self) -> Result<Vec<Obstacle>, Error> {
+        Ok(obstacles::before_first_copy(self.writer.session()?, &self.schema, &self.layouts)?)
+    }
+
+    fn cutover_obstacles(&mut self) -> Result<Vec<Obstacle>, Error> {
+        Ok(obstacles::before_cutover(self.writer.session()?, &self.schema, &self.layouts)?)
+    }
+
+    fn set_copied_columns(&mut self, columns: CopiedColumns) {
+        self.options.copied_columns = columns;
+    }
+
+    fn keep_cut_over_tables(&mut self) {
+        self.options.keeps_cut_over_tables = true;
     }
 
     fn check_times(&mut self, source: &rusqlite::Connection, copied: &BTreeSet<String>) -> Result<TimeNotes, Error> {

@@ -14,7 +14,7 @@ use super::layout::{ReplicaLayout, TableLayout};
 use super::session::{StepFault, TargetSession};
 use super::time_check::{self, ExampleFinder, TimeExample};
 use super::value::{TargetValue, display_values};
-use super::{CompatibilityProblem, NextRows, ReplicaSchema, round_trip};
+use super::{CompatibilityProblem, NextRows, ReplicaSchema, obstacles, round_trip};
 use crate::Error;
 use crate::table::{SourceRow, SourceValue};
 
@@ -91,8 +91,10 @@ pub(super) fn scan_source(
         CREATE TABLE inexact (grp, value, is_readable)";
     temp_db.execute_batch(create_sql).map_err(spool_error)?;
 
-    let refusals = layouts.refusals.iter().map(|refusal| CompatibilityProblem {
-        reason: format!("{}; {}", refusal.message, refusal.hint),
+    let refusals = layouts.refusals.iter().map(|refusal| format!("{}; {}", refusal.message, refusal.hint));
+    let obstacles = obstacles::before_first_copy(session, schema, layouts)?;
+    let refusals = refusals.chain(obstacles.iter().map(ToString::to_string)).map(|reason| CompatibilityProblem {
+        reason,
         stops_replication: true,
         ..CompatibilityProblem::default()
     });
@@ -118,7 +120,7 @@ pub(super) fn scan_source(
 
     for layout in layouts.tables.values() {
         scan.scan_table(session, layout, next_rows)?;
-        scan.report_doubtful_units(schema, layout);
+        scan.report_doubtful_units(schema, layout, layouts.is_first_copy());
     }
     for group_index in 0..scan.groups.len() {
         scan.check_group(session, group_index)?;
@@ -267,9 +269,10 @@ impl CompatibilityScan<'_> {
     }
 
     /// Warns of the columns whose numbers seem to become the wrong times.
-    fn report_doubtful_units(&mut self, schema: &ReplicaSchema, layout: &TableLayout) {
+    fn report_doubtful_units(&mut self, schema: &ReplicaSchema, layout: &TableLayout, is_first_copy: bool) {
         for (column_index, column) in layout.source.columns.iter().enumerate() {
-            let sample = schema.time_sample(&layout.source, column_index);
+            let is_obstacle = is_first_copy && layout.target_columns[column_index].codec.unit.is_none();
+            let sample = schema.time_sample(&layout.source, column_index).filter(|_| !is_obstacle);
             let warning = sample.and_then(|sample| time_check::unit_warning(layout, column_index, sample));
             self.problems.extend(warning.map(|reason| CompatibilityProblem {
                 table: layout.source.name.clone(),

@@ -1,17 +1,17 @@
 //! Checks the units of the columns whose numbers become times, against samples of those numbers.
 //!
-//! Invariants: a sample changes no conversion; only a [`TimeExample`] contains a value, which may be private.
+//! Invariants: a sample changes no converted value; only a [`TimeExample`] or an [`Obstacle`] shows one, which may be private.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use litepost_store::text::quoted;
 use rusqlite::Connection;
 
-use super::ReplicaSchema;
-use super::layout::{ReplicaLayout, TableLayout};
+use super::layout::{ColumnLayout, ReplicaLayout, TableLayout};
 use super::ownership::StartRefusal;
 use super::session::to_source_value;
 use super::value::{self, Affinity, NumberUnit, TargetValue, TypeKind, display_values};
+use super::{Obstacle, ReplicaSchema};
 use crate::catalog::quote;
 use crate::table::{SourceRow, SourceValue, Table};
 
@@ -57,6 +57,7 @@ pub(super) struct TimeSample {
     /// A placeholder that is a Unix time in the last day of 9999.
     never: Option<SourceValue>,
     pub(super) recognised_unit: Option<NumberUnit>,
+    pub(super) has_unix_nanoseconds: bool,
 }
 
 impl TimeSample {
@@ -79,6 +80,7 @@ impl TimeSample {
 
         let affinity = Affinity::of(&table.columns[column_index].declared);
         sample.recognised_unit = value::recognise_unit(&sample.numbers, affinity);
+        sample.has_unix_nanoseconds = sample.numbers.iter().any(value::is_unix_nanoseconds);
         Ok(sample)
     }
 
@@ -120,6 +122,7 @@ pub(super) fn check_columns(
 
             let sample = schema.sample_times(source, &layout.source, column_index)?;
             layout.target_columns[column_index].recognised_unit = sample.recognised_unit;
+            layout.target_columns[column_index].codec.has_unix_nanoseconds = sample.has_unix_nanoseconds;
             warnings.extend(unit_warning(layout, column_index, sample));
 
             let units = unit_names(layout, column_index, sample);
@@ -147,7 +150,7 @@ fn unit_names(layout: &TableLayout, column_index: usize, sample: &TimeSample) ->
     Vec::from_iter(units.map(NumberUnit::name).collect::<BTreeSet<_>>())
 }
 
-/// Why the column cannot have its unit `julian` or `compact`; `None` if it can, or has neither.
+/// Why the column cannot have its unit; `None` if it can, or has a Unix unit.
 pub(super) fn unit_refusal(layout: &TableLayout, column_index: usize) -> Option<StartRefusal> {
     let target_column = &layout.target_columns[column_index];
     let unit = target_column.codec.calendar_unit()?.name();
@@ -181,15 +184,21 @@ pub(super) fn unit_warning(layout: &TableLayout, column_index: usize, sample: &T
     let column = column_path(layout, column_index);
     let earliest_year = sample.numbers.iter().filter_map(year_of).min();
     let are_all_late = earliest_year.is_some_and(|year| year > LAST_PLAUSIBLE_YEAR);
-    let late_times = if are_all_late { format!(" after the year {LAST_PLAUSIBLE_YEAR}") } else { String::new() };
+    let are_all_in_1970 = earliest_year == Some(1970) && sample.numbers.iter().filter_map(year_of).max() == Some(1970);
+    let late_times = match (are_all_late, are_all_in_1970) {
+        (true, _) => format!(" after the year {LAST_PLAUSIBLE_YEAR}"),
+        (_, true) => " in 1970".to_owned(),
+        _ => String::new(),
+    };
 
     match sample.recognised_unit.filter(|recognised_unit| *recognised_unit != unit) {
         Some(recognised_unit) => Some(format!(
-            "the numbers in {column} look like {}, but become Unix times{late_times}; {}",
-            describe_form(recognised_unit),
+            "the numbers in {column} look like {}, but become {}{late_times}; {}",
+            recognised_unit.description(),
+            unit.description(),
             unit_advice(layout, column_index, recognised_unit)
         )),
-        None if are_all_late => Some(format!(
+        None if are_all_late || are_all_in_1970 => Some(format!(
             "with the unit {}, all sampled numbers in {column} become times{late_times}; --dry-run shows an example",
             unit.name()
         )),
@@ -216,18 +225,54 @@ pub(super) fn explain_wrong_unit(layout: &TableLayout, column_index: usize, valu
     is_unfit_time.then(|| {
         format!(
             "the column's numbers look like {} (the target type is {}); {}",
-            describe_form(unit),
+            unit.description(),
             target_column.display_type(),
             unit_advice(layout, column_index, unit)
         )
     })
 }
 
-fn describe_form(unit: NumberUnit) -> &'static str {
-    if unit == NumberUnit::Julian { "Julian days" } else { "compact dates" }
+/// The table's columns whose times would be wrong or guessed. A unit that the user has given is believed.
+pub(super) fn unit_obstacles(schema: &ReplicaSchema, layout: &TableLayout) -> Vec<Obstacle> {
+    let find_obstacle = |(column_index, target_column): (usize, &ColumnLayout)| {
+        let sample = schema.time_sample(&layout.source, column_index)?;
+        if target_column.codec.unit.is_some() || !target_column.converts_numbers_to_times() {
+            return None;
+        }
+
+        match sample.recognised_unit.zip(sample.numbers.first()) {
+            Some((unit, number)) => Some(unknown_unit_obstacle(layout, column_index, unit, number)),
+            None => unit_warning(layout, column_index, sample)
+                .map(|warning| Obstacle::new(warning, "or give the unit with --type, to accept these times")),
+        }
+    };
+    layout.target_columns.iter().enumerate().filter_map(find_obstacle).collect()
 }
 
-/// How to keep the times of a column that is in the unit `julian` or `compact`.
+/// Shows the day of `number` in the unit that was recognised, and as a Unix time if that is plausible too.
+fn unknown_unit_obstacle(
+    layout: &TableLayout,
+    column_index: usize,
+    unit: NumberUnit,
+    number: &SourceValue,
+) -> Obstacle {
+    let affinity = Affinity::of(&layout.source.columns[column_index].declared);
+    let unix_unit = NumberUnit::unix_by_size(number);
+    let readings = [Some(unit), unix_unit].into_iter().flatten().filter_map(|unit| {
+        unit.read(number, affinity).map(|time| format!("{} with the unit {}", time.date(), unit.name()))
+    });
+
+    let message = format!(
+        "the numbers in {} look like {}, and have no unit; one of them is {}",
+        column_path(layout, column_index),
+        unit.description(),
+        readings.collect::<Vec<_>>().join(", and ")
+    );
+    let alternative = unix_unit.map_or_default(|unit| format!("; if they are Unix times, add :{}", unit.name()));
+    Obstacle::new(message, unit_advice(layout, column_index, unit) + &alternative)
+}
+
+/// How to keep the times of a column that has no Unix unit.
 fn unit_advice(layout: &TableLayout, column_index: usize, unit: NumberUnit) -> String {
     let target_column = &layout.target_columns[column_index];
     if target_column.is_key {

@@ -13,7 +13,7 @@ use rusqlite::Connection;
 use super::log::LogReadOutcome;
 use super::state::ReplicaState;
 use super::{Replication, capture, fence, history, key_index, lease, omissions, verify};
-use crate::destination::{CutoverReport, TargetPlan};
+use crate::destination::{CutoverReport, Obstacle, TargetPlan};
 use crate::{Error, changes};
 
 const GOING_BACK_ADVICE: &str =
@@ -62,22 +62,13 @@ impl Replication {
             });
         }
 
-        fence::require_no_skipped_tables(&self.read_source_shape(&source)?.skipped)?;
+        let obstacles = self.find_obstacles(&source, rows, dry_run)?;
+        if !dry_run {
+            Obstacle::require_none(obstacles.clone())?;
+        }
         // Change capture must have no work left, or its events would be lost.
         changes::require_finished(&source)?;
 
-        // Warn of doubtful time units, and refuse a sequence that cannot be set, before the source becomes read-only.
-        // The checks use the plan, which the target keeps.
-        if !dry_run && matches!(self.target.kind(), "postgres" | "mysql") {
-            let mut target = self.connect_target(&source)?;
-            let mut shape = self.read_source_shape(&source)?;
-            shape.schema.chosen_sequences.clone_from(&self.sequences);
-            target.plan(&shape.schema)?;
-            self.report_time_units(&source, target.as_mut(), &BTreeSet::new())?;
-            if self.target.kind() == "postgres" {
-                target.require_sequences(&shape.schema.sequences(&source)?)?;
-            }
-        }
         if is_repeat && !dry_run {
             self.prepare_repeat(&source, rows)?;
         }
@@ -85,12 +76,56 @@ impl Replication {
         if dry_run || rows == TargetRows::Keep {
             omissions::require_all_tables_copied(self, &source)?;
             key_index::require_intact(self, &source, is_repeat)?;
-            return self.hand_over_target(&source, rows, dry_run);
+            return Ok(CutoverReport { obstacles, ..self.hand_over_target(&source, rows, dry_run)? });
         }
         fence::with_read_only_source(self, &source, || {
             self.require_equal_target(&source, is_repeat)?;
             self.hand_over_target(&source, rows, dry_run)
         })
+    }
+
+    /// All that a cutover would refuse before it makes the source read-only. Changes nothing.
+    pub fn cutover_obstacles(&self) -> Result<Vec<Obstacle>, Error> {
+        let dry_run = true;
+        self.find_obstacles(&self.open_started_source(AccessMode::ReadOnly)?, TargetRows::RequireEqual, dry_run)
+    }
+
+    fn find_obstacles(&self, source: &Connection, rows: TargetRows, dry_run: bool) -> Result<Vec<Obstacle>, Error> {
+        let mut shape = self.read_source_shape(source)?;
+        shape.schema.chosen_sequences.clone_from(&self.sequences);
+        let mut obstacles = Vec::from_iter(omissions::skipped_tables_obstacle(&shape.skipped));
+
+        let mut target = self.connect_target(source)?;
+        let state = ReplicaState::from_ledger(target.position()?.as_ref());
+        let plan = target.plan(&shape.schema)?;
+        let time_warnings = target.check_times(source, &BTreeSet::new())?.warnings;
+
+        // Once the application may have run on the target, its rows cannot be copied again.
+        if rows == TargetRows::RequireEqual {
+            if plan.cut_over.is_empty() {
+                let baselines = &state.histories;
+                obstacles.extend(history::missed_migrations(
+                    source,
+                    &shape,
+                    target.as_mut(),
+                    &plan.histories,
+                    baselines,
+                )?);
+            }
+            obstacles.extend(target.cutover_obstacles()?);
+        }
+        if self.target.kind() == "postgres" {
+            match target.require_sequences(&shape.schema.sequences(source)?) {
+                Err(Error::Refused { message, hint }) => obstacles.push(Obstacle { message, hint }),
+                result => result?,
+            }
+        }
+
+        // A dry run has these among its notes.
+        if obstacles.is_empty() && !dry_run {
+            self.warn(&time_warnings);
+        }
+        Ok(obstacles)
     }
 
     /// Records that the last step of the cutover is done.
@@ -155,21 +190,28 @@ impl Replication {
         let mut shape = self.read_source_shape(source)?;
         shape.schema.chosen_sequences.clone_from(&self.sequences);
         let plan = target.plan(&shape.schema)?;
-        // Warn of migrations that the source has run since the first copy, and that the target's history lacks.
-        let migration_notes =
-            history::missed_migration_notes(source, &shape, target.as_mut(), &plan.histories, &state.histories)?;
+        let missed_migrations =
+            history::missed_migrations(source, &shape, target.as_mut(), &plan.histories, &state.histories)?;
+        let is_first_handover = rows == TargetRows::RequireEqual && plan.cut_over.is_empty();
         if must_be_current {
             self.require_unchanged(source, &state, "stop the application, and run the cutover again")?;
         }
 
-        let undo_step = if dry_run { "" } else { GOING_BACK_ADVICE };
-        let other_schema_note = target.other_schema_note()?.map(|note| note + undo_step);
+        // A migration may have run just before the fence. Once tables have been handed over, only notes can help.
+        let mut late_notes = Vec::new();
+        if !is_first_handover {
+            late_notes.extend(missed_migrations.iter().map(Obstacle::to_string));
+            late_notes.extend(target.other_schema_note()?.map(|note| note + GOING_BACK_ADVICE));
+        } else if !dry_run {
+            Obstacle::require_none(missed_migrations)?;
+        }
+
         let omitted_objects = omissions::describe_omitted_objects(source, &self.options, shape.schema.tables())?;
         let inboxes = omissions::find_inbox_tables(source)?;
         let unit_warnings = target.check_times(source, &BTreeSet::new())?.warnings;
         let mut report = target.cutover(&shape.schema.sequences(source)?, dry_run)?;
         report.untranslated.extend(omitted_objects);
-        report.notes.extend(migration_notes.into_iter().chain(other_schema_note).chain(unit_warnings));
+        report.notes.extend(late_notes.into_iter().chain(unit_warnings));
         if dry_run {
             report.notes.extend(self.dry_run_warnings(source, &plan, &state)?);
         }

@@ -11,22 +11,8 @@ use rusqlite::Connection;
 
 use super::{Replication, capture, lease, omissions, settings};
 use crate::Error;
-use crate::catalog::SkippedTable;
 
 const UNFINISHED_RECORD: &str = "unfinished";
-
-/// Fails if the target would lack one of the selected tables.
-pub(super) fn require_no_skipped_tables(skipped: &[SkippedTable]) -> Result<(), Error> {
-    if skipped.is_empty() {
-        return Ok(());
-    }
-    let tables: Vec<String> = skipped.iter().map(|table| format!("{} ({})", table.name, table.reason)).collect();
-    Err(Error::Refused {
-        message: format!("the target would lack tables that cannot be followed: {}", tables.join(", ")),
-        hint: "to move without one, replicate with --exclude TABLE first; for a virtual table that includes its data tables"
-            .to_owned(),
-    })
-}
 
 /// Catches up, makes the source's tables read-only (the fence) and calls `hand_over`. After a failure, a new fence
 /// stays only if the target may have been handed over.
@@ -76,6 +62,16 @@ pub(super) fn with_read_only_source<T>(
 pub(super) fn is_source_read_only(source: &Connection, destination: &str) -> Result<bool, Error> {
     Ok(settings::has_table(source, "litepost_meta")?
         && settings::get_text(source, &meta::replica_fence(destination))?.is_some())
+}
+
+/// Whether any of the source's replicas has a fence.
+pub(super) fn has_any(source: &Connection) -> Result<bool, Error> {
+    for (destination, _) in settings::list_replicas(source)? {
+        if is_source_read_only(source, &destination)? {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// Whether a cutover has made the tables read-only, and has not completed its last step.

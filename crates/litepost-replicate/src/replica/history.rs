@@ -12,7 +12,7 @@ use super::log;
 use super::rows::ReadBudget;
 use super::shape::SourceShape;
 use crate::Error;
-use crate::destination::{MigrationHistory, ReplicaTarget};
+use crate::destination::{MigrationHistory, Obstacle, ReplicaTarget};
 
 /// How the two copies of a history table related at one time.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -88,23 +88,30 @@ pub(super) fn record_missing_baselines(
     Ok(baselines.len() > previous_count)
 }
 
-/// A note for each migration history table in which only the source has advanced since its baseline.
-pub(super) fn missed_migration_notes(
+/// An obstacle for each migration history table in which only the source has advanced since its baseline.
+pub(super) fn missed_migrations(
     source: &Connection,
     shape: &SourceShape,
     target: &mut dyn ReplicaTarget,
     history_tables: &[String],
     baselines: &BTreeMap<String, HistoryBaseline>,
-) -> Result<Vec<String>, Error> {
-    let mut notes = Vec::new();
+) -> Result<Vec<Obstacle>, Error> {
+    let mut obstacles = Vec::new();
     for (name, baseline) in baselines.iter().filter(|(name, _)| history_tables.contains(name)) {
         if HistoryBaseline::read(source, shape, target, name)?.is_ahead_of(baseline) {
-            notes.push(format!(
-                "the application has migrated the source since the first copy, but the target's {name} does not list that; \
-                 there the migrations would run again, on tables and rows that replication has already changed; let the \
-                 current version create its schema in an empty database, and replicate to that"
+            obstacles.push(Obstacle::new(
+                format!(
+                    "the application has migrated the source since the first copy, but the target's {name} does not list \
+                     that; there the migrations would run again, on tables and rows that replication has already changed"
+                ),
+                format!(
+                    "let the current version create its schema in an empty database, and replicate to that; or, once the \
+                     target has their types, indexes and constraints, record them there without running them, as \
+                     `manage.py migrate --fake` and `alembic stamp head` do; to skip this check, replicate with --exclude {}",
+                    litepost_store::text::quoted(name)
+                ),
             ));
         }
     }
-    Ok(notes)
+    Ok(obstacles)
 }

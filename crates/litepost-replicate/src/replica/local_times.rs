@@ -47,11 +47,11 @@ impl Replication {
         Ok(tx.commit()?)
     }
 
-    /// Whether the user has given the column the unit `compact`, whose times have no offset.
-    fn has_compact_times(&self, table: &str, column: &str) -> bool {
+    /// Whether the user has given the column a unit whose times have no offset.
+    fn has_local_unit(&self, table: &str, column: &str) -> bool {
         self.options.types.iter().any(|(path, chosen_type)| {
             column_name_in_path(path, table).is_some_and(|name| name.eq_ignore_ascii_case(column))
-                && matches!(NumberUnit::split(chosen_type), (_, Some(NumberUnit::Compact)))
+                && NumberUnit::split(chosen_type).1.is_some_and(NumberUnit::is_local)
         })
     }
 
@@ -73,7 +73,7 @@ impl Replication {
                 quote(column),
                 quote(table)
             );
-            if self.has_compact_times(table, column) || source.prepare(&sql)?.exists([])? {
+            if self.has_local_unit(table, column) || source.prepare(&sql)?.exists([])? {
                 let zone = self.time_zones.zone_name_of(table, column).unwrap_or("UTC");
                 columns_by_zone.entry(zone).or_default().push(format!("{table}.{column}"));
             }

@@ -10,7 +10,7 @@ mod fence;
 mod fit;
 mod history;
 mod identity;
-mod key;
+pub(crate) mod key;
 mod key_index;
 mod lease;
 mod local_times;
@@ -64,7 +64,7 @@ use self::state::ReplicaState;
 pub use self::uninstall::{UninstallOutcome, plan_uninstall, uninstall};
 pub use self::verify::{FENCED_DIFFERENCE_HINT, ReplicaComparison, TableComparison};
 use crate::catalog::{self, SkippedTable};
-use crate::destination::{ReplicaOwner, ReplicaTarget, TargetAddress};
+use crate::destination::{Obstacle, ReplicaOwner, ReplicaTarget, TargetAddress};
 use crate::table::Table;
 use crate::{Error, ReplicationOptions, TimeZones};
 
@@ -137,6 +137,9 @@ pub struct ReplicationPlan {
     pub statements: Vec<String>,
     /// What else the user should know.
     pub notes: Vec<String>,
+    /// Why the first copy would be refused. A scan reports these too.
+    #[serde(skip)]
+    pub obstacles: Vec<Obstacle>,
 }
 
 /// One table of a [`ReplicationPlan`].
@@ -189,7 +192,7 @@ impl Replication {
         Self { max_backlog, ..self }
     }
 
-    /// Sets [`ReplicationOptions::overwrite`]. Only this lets a repair replace rows whose records were dropped after a cutover.
+    /// Sets [`ReplicationOptions::overwrite`]. Only this lets a repair replace what was written since a cutover.
     #[must_use]
     pub fn overwriting(mut self) -> Self {
         self.options.overwrite = true;
@@ -219,8 +222,9 @@ impl Replication {
         drop(snapshot);
 
         let mut target = self.connect_target(&source)?;
-        let target_plan = target.plan(&shape.schema)?;
         let mut state = ReplicaState::from_ledger(target.position()?.as_ref());
+        target.set_copied_columns(state.copied_columns());
+        let target_plan = target.plan(&shape.schema)?;
         // A table that was cut over needs no new copy, unless its definition or triggers have changed.
         state.keep_cut_over_copies(&shape, &target_plan);
 
@@ -244,6 +248,7 @@ impl Replication {
         let old_sqlite_warning = lacks_outbox.then(|| OLD_SQLITE.to_owned());
         let excluded_value_notes = target.leftovers()?;
         let cut_over_times_note = Self::cut_over_times_note(&source, target.as_mut(), &target_plan)?;
+        target.check_times(&source, &BTreeSet::new())?;
         let notes = old_sqlite_warning
             .into_iter()
             .chain(target_plan.notes)
@@ -258,6 +263,7 @@ impl Replication {
             skipped: shape.skipped,
             statements: target_plan.statements,
             notes,
+            obstacles: target.first_copy_obstacles()?,
         })
     }
 
@@ -363,10 +369,16 @@ impl Replication {
 
     /// Writes the rows that differ, and catches up. Returns the differences that it found.
     pub fn repair(&self) -> Result<ReplicaComparison, Error> {
+        // A repeated rehearsal starts with this command, on a source that has no replica yet.
+        let repairing_replica = Self { is_repairing: true, ..self.clone() };
+        if self.is_overwrite_explicit && stored_options(&self.database, &self.destination)?.is_none() {
+            Obstacle::require_none(repairing_replica.plan()?.obstacles)?;
+            self.prepare()?;
+        }
+
         let source = self.open_started_source(AccessMode::ReadWrite)?;
         capture::refresh_triggers(&source)?;
 
-        let repairing_replica = Self { is_repairing: true, ..self.clone() };
         let comparison = verify::schedule_repair(&repairing_replica, &source)?;
         lease::catch_up(&repairing_replica, &source)?;
 
@@ -505,15 +517,17 @@ impl Replication {
             target.allow_rounding();
         }
 
-        // After a cutover, only an explicit repair may replace rows that this source is not recorded to have written.
-        let is_fenced = fence::is_source_read_only(source, &self.destination)?;
-        if is_fenced && !(self.is_repairing && self.is_overwrite_explicit) {
+        // Only an explicit repair replaces rows that the application may have written since a cutover. Any fence counts,
+        // because another spelling of the URL gives a replica another name.
+        if self.is_repairing && self.is_overwrite_explicit {
+            target.allow_discarding();
+            return Ok(target);
+        }
+        if fence::has_any(source)? {
             target.protect_rows();
         }
-        // Let `overwrite` take back the tables that were cut over. Without a fence the replica is a new one, and
-        // `overwrite` asks for all of its tables.
-        if self.is_repairing || !is_fenced {
-            target.allow_discarding();
+        if !fence::is_source_read_only(source, &self.destination)? {
+            target.keep_cut_over_tables();
         }
         Ok(target)
     }

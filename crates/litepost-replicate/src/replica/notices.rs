@@ -33,10 +33,14 @@ impl Replication {
         for note in &units {
             self.note(note);
         }
-        for warning in &warnings {
+        self.warn(&warnings);
+        Ok(())
+    }
+
+    pub(super) fn warn(&self, warnings: &[String]) {
+        for warning in warnings {
             self.report_once(warning, self.runtime.notices.print_warning.get().copied());
         }
-        Ok(())
     }
 
     /// Says that a unit comes too late, if a table that was cut over has numbers that became times. The target does not

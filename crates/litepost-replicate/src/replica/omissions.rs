@@ -4,7 +4,7 @@ use rusqlite::Connection;
 
 use super::{Replication, identity};
 use crate::catalog::SkippedTable;
-use crate::destination::{UNCOPIED_HINT, UNCOPIED_REASON};
+use crate::destination::{Obstacle, UNCOPIED_HINT, UNCOPIED_REASON};
 use crate::table::Table;
 use crate::{Error, ReplicationOptions, catalog};
 
@@ -60,6 +60,17 @@ pub(super) fn ignored_tables(replication: &Replication, source: &Connection) -> 
         );
     }
     Ok(tables)
+}
+
+/// Names the selected tables that the target would lack.
+pub(super) fn skipped_tables_obstacle(skipped: &[SkippedTable]) -> Option<Obstacle> {
+    let tables: Vec<String> = skipped.iter().map(|table| format!("{} ({})", table.name, table.reason)).collect();
+    (!tables.is_empty()).then(|| {
+        Obstacle::new(
+            format!("the target would lack tables that cannot be followed: {}", tables.join(", ")),
+            "to move without one, replicate with --exclude TABLE first; for a virtual table that includes its data tables",
+        )
+    })
 }
 
 /// Fails if the replica leaves one of the application's tables alone, because it has the name of a migration history.

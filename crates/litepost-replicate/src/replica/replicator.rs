@@ -22,7 +22,7 @@ use super::state::ReplicaState;
 use super::{Replication, capture, fence, history};
 use crate::Error;
 use crate::catalog::SkippedTable;
-use crate::destination::{ReplicaTarget, TargetPlan};
+use crate::destination::{Obstacle, ReplicaTarget, TargetPlan};
 
 const ROWS_PER_READ: usize = 20_000;
 /// Many sources are read at once, so each gets less memory.
@@ -229,10 +229,6 @@ impl Replicator {
             let source = &self.source.connection;
             let target = session.target.as_mut();
             self.report_notes(target, &plan)?;
-            let is_first_copy = session.state.tables.is_empty();
-            if is_first_copy && let Some(note) = target.other_schema_note()? {
-                self.replication.note(&note);
-            }
             // Record how the migration histories compare now, to notice later if only the source is migrated.
             session.needs_commit |= history::record_missing_baselines(
                 source,
@@ -311,11 +307,15 @@ impl Replicator {
         let mut target = self.replication.connect_target(source)?;
 
         // Check for a restored source before the claim, which would only report its outdated token.
-        let applied_position = ReplicaState::from_ledger(target.position()?.as_ref()).place;
-        applied_position.require_same_log(source)?;
-        // After a cutover, planning may refuse the start. Find that out first, because the claim would create
-        // litepost's tables in the target again.
-        if fence::is_source_read_only(source, &self.replication.destination)? {
+        let applied_state = ReplicaState::from_ledger(target.position()?.as_ref());
+        applied_state.place.require_same_log(source)?;
+        // A first copy may be refused, and so may a start after a cutover. Find that out first, because the claim would
+        // create litepost's tables in the target.
+        if applied_state.tables.is_empty() {
+            target.plan(&shape.schema)?;
+            target.check_times(source, &BTreeSet::new())?;
+            Obstacle::require_none(target.first_copy_obstacles()?)?;
+        } else if fence::has_any(source)? {
             target.plan(&shape.schema)?;
         }
 
@@ -326,6 +326,7 @@ impl Replicator {
             None => target.join()?,
         };
         let mut state = ReplicaState::from_ledger(ledger_entry.as_ref());
+        target.set_copied_columns(state.copied_columns());
 
         // Shared tables have readers already (they are live), so even the first copy is one transaction.
         let mut needs_commit = false;

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::history::HistoryBaseline;
 use super::log::LogPosition;
 use super::shape::{ShapedTable, SourceShape};
-use crate::destination::{ReplicaPosition, TargetPlan};
+use crate::destination::{CopiedColumns, ReplicaPosition, TargetPlan};
 use crate::{Error, ReplicationOptions};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -84,6 +84,11 @@ impl ReplicaState {
         self.is_live && self.to_count.is_empty()
     }
 
+    pub(super) fn copied_columns(&self) -> CopiedColumns {
+        let names_of = |table: &TableState| Some(table.columns.clone()).filter(|names| !names.is_empty());
+        self.tables.iter().map(|(name, table)| (name.clone(), names_of(table))).collect()
+    }
+
     pub(super) fn is_copying(&self) -> bool {
         self.tables.values().any(|table| table.copy != CopyProgress::All)
     }
@@ -141,7 +146,7 @@ impl ReplicaState {
 
             let columns: Vec<String> = table.reader.table.columns.iter().map(|column| column.name.clone()).collect();
             self.require_no_renamed_exclusion(shape, table.name(), &columns)?;
-            // The names are stored only to notice when an excluded column is renamed.
+            // The names are stored only to notice when a column becomes excluded, or an excluded one is renamed.
             let columns = if options.exclude.is_empty() { Vec::new() } else { columns };
             let table_state = TableState {
                 stamp: table.copy_stamp.clone(),

@@ -216,6 +216,8 @@ impl<'a> ReplicaVerifier<'a> {
 
         let mut target = replication.connect_target(source)?;
         let plan = target.plan(&shape.schema)?;
+        // The samples decide whether a number with two readings is accepted.
+        target.check_times(source, &std::collections::BTreeSet::new())?;
         // Report what is not compared. A cutover, which has the narrower scope, has that among its own notes.
         for note in
             plan.notes.iter().filter(|note| scope == ComparisonScope::All && note.ends_with(NOT_COMPARED_SUFFIX))

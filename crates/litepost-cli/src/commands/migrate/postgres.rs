@@ -3,20 +3,21 @@
 use litepost::limits::ByteLimit;
 use litepost::schema::RepairReport;
 use litepost_postgres::{PostgresStore, SchemaState, schema};
-use litepost_relay::stores;
+use litepost_relay::stores::{self, PostgresOutbox};
 use litepost_store::{Store, StoreError};
 
 use super::{MigrateOutput, PendingLimit};
 
 /// Creates, upgrades or repairs the outbox's tables, and stores the given limits.
 pub(super) fn migrate(
-    store: &PostgresStore,
+    outbox: &PostgresOutbox,
     pending_limit: Option<PendingLimit>,
     byte_limits: &[(ByteLimit, Option<i64>)],
 ) -> Result<MigrateOutput, StoreError> {
+    let store = &outbox.store();
     let mut repair = RepairReport::default();
     match store.schema_state()? {
-        SchemaState::Absent => warn_of_other_outboxes(store),
+        SchemaState::Absent if !outbox.names_schema() => require_no_other_outbox(store)?,
         SchemaState::Damaged { missing } => repair.recreated.push(missing),
         SchemaState::Newer(version) => return Err(StoreError::SchemaNewer { found: version, known: schema::VERSION }),
         _ => {}
@@ -40,13 +41,11 @@ pub(super) fn migrate(
     })
 }
 
-/// A second outbox may be intended. If it is not, it would look healthy while the application writes to the first.
-fn warn_of_other_outboxes(store: &PostgresStore) {
-    if let Err(StoreError::OutboxInOtherSchema { selectors }) = (store as &dyn Store).read(|_| Ok(())) {
-        crate::report::warning(
-            &format!("{}: creating a new outbox, although another schema has one: {selectors}", store.id()),
-            "if your application writes to that one, append its parameter to `database` in litepost's configuration (with & \
-             if the URL has a ? already), and not to a variable that the application shares",
-        );
+/// A second outbox would look healthy while the application writes to the first, so its schema must have been chosen.
+fn require_no_other_outbox(store: &PostgresStore) -> Result<(), StoreError> {
+    let neighbours = store.neighbouring_outboxes()?;
+    if neighbours.outboxes.is_empty() || neighbours.is_schema_chosen {
+        return Ok(());
     }
+    Err(StoreError::OutboxInOtherSchema { selectors: neighbours.to_string() })
 }

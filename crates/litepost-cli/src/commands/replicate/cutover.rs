@@ -6,11 +6,14 @@ use std::collections::BTreeMap;
 
 use litepost::failpoint::{self, Failpoint};
 use litepost_relay::config::ConfiguredReplica;
-use litepost_replicate::destination::CutoverReport;
-use litepost_replicate::{ReplicaComparison, TargetRows};
+use litepost_replicate::destination::{CutoverReport, Obstacle};
+use litepost_replicate::{Error, ReplicaComparison, TargetRows};
 use serde::Serialize;
 
-use super::{ReplicateCommand, follow, interruption, print_statements, replication_of, run_on_each, verify};
+use super::{
+    OBSTACLES_HINT, ReplicateCommand, follow, interruption, print_statements, replication_of, report_obstacle,
+    run_on_each, verify,
+};
 use crate::failure::CommandError;
 use crate::output::{BufferedStdout, count, harmless};
 use crate::{hints, report};
@@ -33,10 +36,16 @@ struct CutoverOutput {
     /// The sequences that need `--sequence`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     unset_sequences: Vec<String>,
+    /// Why the cutover would fail.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    obstacles: Vec<Obstacle>,
     /// The inboxes whose markers are copied.
     inboxes: Vec<String>,
     /// Whether the application's outbox moves with the tables.
     moves_outbox: bool,
+    /// The URL parameter that selects its schema, if that is not the tables'.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    outbox_parameter: Option<String>,
     /// Set if it stays in SQLite, because the target has an outbox of its own.
     #[serde(skip_serializing_if = "Option::is_none")]
     remaining_outbox: Option<RemainingOutbox>,
@@ -63,7 +72,7 @@ impl CutoverOutput {
     }
 }
 
-/// Cuts each replica over. Fails afterwards if a sequence still needs `--sequence`, if events remain in SQLite, or if the
+/// Cuts each replica over. Fails afterwards if a dry run has found an obstacle, if events remain in SQLite, or if the
 /// target has changed since an earlier cutover and `--keep-target` does not accept that.
 pub(super) fn run(command: &ReplicateCommand, replicas: &[ConfiguredReplica]) -> Result<(), CommandError> {
     if !command.dry_run {
@@ -77,9 +86,11 @@ pub(super) fn run(command: &ReplicateCommand, replicas: &[ConfiguredReplica]) ->
         |out, name, output| print_cutover(out, name, output, command.dry_run),
     )?;
 
-    // This report exists only to raise one error for the sequences of all replicas that still lack a value.
-    let unset_sequences = results.iter().flat_map(|replica| replica.result.unset_sequences.clone()).collect();
-    CutoverReport { unset_sequences, ..CutoverReport::default() }.require_sequences()?;
+    let obstacles: Vec<_> = results.iter().flat_map(|replica| &replica.result.obstacles).collect();
+    if !obstacles.is_empty() {
+        obstacles.into_iter().for_each(report_obstacle);
+        return Err(CommandError::Finding);
+    }
 
     let undrained_outboxes: Vec<_> = results.iter().filter_map(|replica| replica.result.undrained_outbox()).collect();
     if !undrained_outboxes.is_empty() {
@@ -130,8 +141,15 @@ fn cut_over(command: &ReplicateCommand, replica: &ConfiguredReplica) -> Result<C
 fn cut_over_tables(command: &ReplicateCommand, replica: &ConfiguredReplica) -> Result<CutoverOutput, CommandError> {
     let replication = replication_of(replica)?.clone().with_sequences(command.sequence.clone());
     let rows = if command.keep_target { TargetRows::Keep } else { TargetRows::RequireEqual };
-    let CutoverReport { statements, mut untranslated, notes, unset_sequences, mut inboxes, .. } =
-        replication.cut_over_tables(rows, command.dry_run)?;
+    let CutoverReport { statements, mut untranslated, notes, unset_sequences, mut inboxes, obstacles, .. } =
+        match replication.cut_over_tables(rows, command.dry_run) {
+            Err(Error::Obstacles(obstacles)) => {
+                obstacles.iter().for_each(report_obstacle);
+                let message = format!("{} was not cut over", replica.name);
+                return Err(CommandError::user(message, OBSTACLES_HINT));
+            }
+            result => result?,
+        };
     failpoint::pass(Failpoint::CutoverAfterTables, "cutting over")?;
 
     // Inboxes are copied only to PostgreSQL. Elsewhere they are among the parts that the target does not get.
@@ -144,7 +162,15 @@ fn cut_over_tables(command: &ReplicateCommand, replica: &ConfiguredReplica) -> R
     }
     failpoint::pass(Failpoint::CutoverAfterInbox, "cutting over")?;
 
-    Ok(CutoverOutput { statements, untranslated, notes, unset_sequences, inboxes, ..CutoverOutput::default() })
+    Ok(CutoverOutput {
+        statements,
+        untranslated,
+        notes,
+        unset_sequences,
+        obstacles,
+        inboxes,
+        ..CutoverOutput::default()
+    })
 }
 
 /// Hands the tables over, and then moves the outbox, or leaves it in SQLite if `--keep-target` permits that.
@@ -161,7 +187,14 @@ fn cut_over_with_outbox(
     let source = &replica.database;
     let replica_names = super::select::installed_replica_names(source)?;
 
-    match OutboxMove::plan(source, replication_of(replica)?.target())? {
+    // The tables' obstacles are shown in the same run. If they cannot be read, the outbox's error still stands.
+    let replication = replication_of(replica)?.clone().with_sequences(command.sequence.clone());
+    let with_obstacles = |error: CommandError| {
+        replication.cutover_obstacles().iter().flatten().for_each(report_obstacle);
+        error
+    };
+
+    match OutboxMove::plan(source, replication.target()).map_err(with_obstacles)? {
         OutboxPlan::NothingToMove => cut_over_tables(command, replica),
         OutboxPlan::Move(outbox_move) => {
             // Once the outbox has arrived in this target, a finished cutover has no tables left. Nor has a removed replica.
@@ -181,9 +214,9 @@ fn cut_over_with_outbox(
                 outbox_move.run(&replica_names)?;
                 failpoint::pass(Failpoint::CutoverAfterMove, "cutting over")?;
             }
-            Ok(CutoverOutput { moves_outbox: true, ..output })
+            Ok(CutoverOutput { moves_outbox: true, outbox_parameter: outbox_move.url_parameter, ..output })
         }
-        OutboxPlan::TargetOccupied(refusal) if !was_fenced => Err(refusal.into()),
+        OutboxPlan::TargetOccupied(refusal) if !was_fenced => Err(with_obstacles(refusal.into())),
         OutboxPlan::TargetOccupied(refusal) if !command.keep_target => {
             Err(outbox::occupied_after_fence_error(&refusal))
         }
@@ -252,7 +285,11 @@ fn print_cutover(
     }
     if output.moves_outbox {
         let verb = if dry_run { "would move" } else { "moved" };
-        out.line(format_args!("{name}: {verb} the outbox; the app's `database` must then be the target's URL"))?;
+        let suffix =
+            output.outbox_parameter.as_ref().map_or_default(|parameter| format!(" with {}", harmless(parameter)));
+        out.line(format_args!(
+            "{name}: {verb} the outbox; the app's `database` must then be the target's URL{suffix}"
+        ))?;
     }
     if let Some(outbox) = &output.remaining_outbox {
         out.line(format_args!(

@@ -200,7 +200,13 @@ fn prepare_replica(
     let source = replica.database.display();
     let is_installed =
         select::installed_replica_names(&replica.database)?.iter().any(|installed_name| **installed_name == **name);
-    let notes = if is_installed { Vec::new() } else { replication_of(replica)?.plan()?.notes };
+    let plan = if is_installed { None } else { Some(replication_of(replica)?.plan()?) };
+    let (notes, obstacles) = plan.map_or_default(|plan| (plan.notes, plan.obstacles));
+    if !obstacles.is_empty() {
+        obstacles.iter().for_each(super::report_obstacle);
+        return Err(CommandError::user(format!("{name} was not started"), super::OBSTACLES_HINT));
+    }
+
     // Send notes to `print_note` instead of the log, and emit those of the plan before the source is changed.
     replication_of(replica)?.print_notes(print_note);
     replication_of(replica)?.print_warnings(print_warning);

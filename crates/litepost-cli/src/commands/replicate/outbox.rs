@@ -40,6 +40,8 @@ pub(super) enum OutboxPlan<'a> {
 pub(super) struct OutboxMove<'a> {
     source: &'a Path,
     target: PostgresStore,
+    /// Selects the outbox's schema, if that is not the URL's.
+    pub(super) url_parameter: Option<String>,
     origin: String,
     /// The application's newest event before the tables caught up.
     newest_seq: Option<Seq>,
@@ -52,7 +54,9 @@ pub(super) struct OutboxMove<'a> {
 impl<'a> OutboxMove<'a> {
     /// Checks whether the outbox can be moved, and changes nothing.
     pub(super) fn plan(source: &'a Path, target: &TargetAddress) -> Result<OutboxPlan<'a>, CommandError> {
-        let Some(target) = postgres_store_in(target) else { return Ok(OutboxPlan::NothingToMove) };
+        if target.postgres().is_none() {
+            return Ok(OutboxPlan::NothingToMove);
+        }
         let source_connection = connection::open(source, AccessMode::ReadOnly)?;
         // An earlier, possibly interrupted move may have closed the source.
         let is_closed = export::is_closed(&source_connection)?;
@@ -73,6 +77,7 @@ impl<'a> OutboxMove<'a> {
         if is_copy {
             return Err(StoreError::CopiedFile { path: source.to_owned() }.into());
         }
+        let (target, url_parameter) = choose_store(target, &identity.origin, is_closed)?;
         let has_imported = match target.has_imported(&identity.origin) {
             Err(refusal) if is_occupied(&target, &identity.origin) => return Ok(OutboxPlan::TargetOccupied(refusal)),
             result => result?,
@@ -91,6 +96,7 @@ impl<'a> OutboxMove<'a> {
         Ok(OutboxPlan::Move(Self {
             source,
             target,
+            url_parameter,
             origin: identity.origin,
             newest_seq,
             is_closed,
@@ -252,9 +258,45 @@ fn is_occupied(target: &PostgresStore, origin: &str) -> bool {
     matches!(target.is_occupied(origin), Ok(true))
 }
 
-/// The outbox store in the target's database; `None` unless that is PostgreSQL.
-fn postgres_store_in(target: &TargetAddress) -> Option<PostgresStore> {
-    let store_id = target.postgres()?.to_string();
+/// The outbox that the application will write to, and the URL parameter that selects it if it is in another schema.
+fn choose_store(
+    target: &TargetAddress,
+    origin: &str,
+    is_source_closed: bool,
+) -> Result<(PostgresStore, Option<String>), CommandError> {
+    let own_store = postgres_store_in(target, None);
+    let neighbours = own_store.neighbouring_outboxes()?;
+    let is_schema_chosen =
+        neighbours.is_schema_chosen || target.postgres().is_some_and(|server| server.address.names_schema());
+
+    // Beside a chosen schema, one that also has other tables is another application's or tenant's.
+    if let [other] = &neighbours.outboxes[..]
+        && other.is_usable
+        && (other.has_own_schema || !is_schema_chosen)
+    {
+        let store = postgres_store_in(target, Some(&other.schema));
+        // An interrupted move is finished where it began.
+        if !store.is_occupied(origin)? || (is_source_closed && !is_schema_chosen) {
+            return Ok((store, Some(other.url_parameter())));
+        }
+    }
+    if neighbours.outboxes.is_empty() || is_schema_chosen {
+        return Ok((own_store, None));
+    }
+
+    Err(CommandError::user(
+        format!(
+            "the cutover would create a second outbox, beside {}",
+            crate::output::harmless(&neighbours.to_string())
+        ),
+        "if the application will write its events to such an outbox, that must be unused and the only one; to create a \
+         separate one beside the tables, add ?schema=public to the URL",
+    ))
+}
+
+/// The outbox store in a PostgreSQL target's schema, or in `other_schema`.
+fn postgres_store_in(target: &TargetAddress, other_schema: Option<&str>) -> PostgresStore {
+    let store_id = target.identity();
     let target = target.clone();
     let connect = move || {
         let target = target.clone();
@@ -264,7 +306,10 @@ fn postgres_store_in(target: &TargetAddress) -> Option<PostgresStore> {
         }
         .boxed()
     };
-    Some(PostgresStore::new(store_id, Arc::new(connect)))
+    match other_schema.map(litepost_store::quote::identifier) {
+        Some(search_path) => PostgresStore::pooled(&store_id, Arc::new(connect), &store_id, 0, Some(&search_path)),
+        None => PostgresStore::new(store_id, Arc::new(connect)),
+    }
 }
 
 fn is_cutover_pause(pause: &TransferredRow) -> bool {

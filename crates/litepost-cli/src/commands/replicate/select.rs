@@ -311,7 +311,8 @@ fn merge_options(
         drop_removed: command.drop_removed,
     };
 
-    let compares_target = command.compares_target();
+    // With `--overwrite`, a repair may also be a first copy.
+    let compares_target = command.compares_target() && !(command.repair && command.overwrite);
     let Some(stored) = stored else {
         // This replica was never started. If the file has others, a comparison probably meant one of those.
         let other_replicas = if compares_target { installed_replica_names(source)? } else { Vec::new() };

@@ -5,7 +5,8 @@
 use litepost_sql::dialect::Dialect;
 use rusqlite::Connection;
 
-use super::TableCutoverPlanner;
+use super::{TableCutoverPlanner, computed_default};
+use crate::destination::dialect::ServerProfile;
 use crate::destination::layout::ColumnLayout;
 use crate::destination::session::to_source_value;
 use crate::destination::tokens::{self, Token};
@@ -85,7 +86,7 @@ pub(super) fn translate(planner: &TableCutoverPlanner<'_>, sql: &str) -> Option<
 
 /// The column's default in the target's dialect; `None` if it has none, or none that can be translated.
 pub(super) fn translate_default(
-    planner: &TableCutoverPlanner<'_>,
+    server: &ServerProfile,
     column: &Column,
     target_column: &ColumnLayout,
 ) -> Option<String> {
@@ -98,7 +99,7 @@ pub(super) fn translate_default(
     let is_single_name = matches!(&tokens[..], [Token::Name(_)])
         || matches!(&tokens[..], [Token::Word(word)] if !word.to_ascii_lowercase().starts_with("current_"));
     if !is_single_name && !tokens.iter().all(is_constant) {
-        return translate_current_time(planner.server.dialect, &tokens, target_column.codec.kind).map(str::to_owned);
+        return computed_default::translate(server, &tokens, target_column.codec.kind);
     }
 
     // Let SQLite evaluate the constant. The column's affinity decides what is stored: in a REAL column, '0.5' is a
@@ -119,38 +120,5 @@ pub(super) fn translate_default(
     let mut codec: ColumnCodec = target_column.codec.clone();
     // Let a number become text, or text a number, as the target's type requires.
     codec.allows_coercion = true;
-    Some(planner.server.literal(&codec.encode(&value).ok()?))
-}
-
-/// The target's SQL for the current time in UTC, if `tokens` are one of SQLite's ways to ask for it.
-fn translate_current_time(dialect: Dialect, tokens: &[Token], kind: TypeKind) -> Option<&'static str> {
-    // Without punctuation, `datetime('now')` becomes `datetime now`.
-    let words = tokens.iter().filter_map(|token| match token {
-        Token::Word(word) | Token::Text(word) | Token::Number(word) => Some(word.to_ascii_lowercase()),
-        _ => None,
-    });
-    let words = words.collect::<Vec<_>>().join(" ");
-
-    let is_now = matches!(words.as_str(), "current_timestamp" | "datetime now" | "datetime");
-    // The expression that litepost's inbox uses. 2440587.5 is the Julian day of the Unix epoch.
-    let is_epoch_millis = words == "cast round julianday now 2440587.5 86400000.0 as integer";
-    let is_precise_now = is_epoch_millis
-        || (words.starts_with("strftime %y-%m-%d") && words.contains("%h:%m:%") && words.ends_with(" now"));
-    let is_today = matches!(words.as_str(), "current_date" | "date now" | "date");
-    let is_epoch_seconds =
-        matches!(words.as_str(), "unixepoch" | "unixepoch now" | "strftime %s now" | "cast strftime %s now as integer");
-
-    let (postgres_sql, mysql_sql) = match kind {
-        TypeKind::Timestamp { has_time_zone: true, .. } if is_now || is_precise_now => ("now()", "now(6)"),
-        TypeKind::Timestamp { .. } if is_now || is_precise_now => ("now() AT TIME ZONE 'UTC'", "utc_timestamp(6)"),
-        TypeKind::Text { .. } if is_now => {
-            ("to_char(now() AT TIME ZONE 'UTC', 'YYYY-MM-DD HH24:MI:SS')", "utc_timestamp()")
-        }
-        TypeKind::Text { .. } if is_today => ("to_char(now() AT TIME ZONE 'UTC', 'YYYY-MM-DD')", "utc_date()"),
-        TypeKind::Date if is_today => ("(now() AT TIME ZONE 'UTC')::date", "utc_date()"),
-        TypeKind::Time(_) if words == "current_time" => ("(now() AT TIME ZONE 'UTC')::time", "utc_time()"),
-        TypeKind::Integer { .. } if is_epoch_seconds => ("floor(extract(epoch FROM now()))", "unix_timestamp()"),
-        _ => return None,
-    };
-    Some(if dialect == Dialect::Postgres { postgres_sql } else { mysql_sql })
+    Some(server.literal(&codec.encode(&value).ok()?))
 }

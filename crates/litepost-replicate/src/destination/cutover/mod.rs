@@ -3,6 +3,7 @@
 //! Invariants: whatever the source's schema has is either created or named in the result; what exists already is left
 //! alone, so that an interrupted cutover can be repeated; a sequence never moves backwards.
 
+mod computed_default;
 mod expression;
 mod keyless;
 mod sequences;
@@ -14,6 +15,7 @@ use std::collections::BTreeMap;
 
 use litepost_sql::dialect::{Dialect, MYSQL};
 
+pub(super) use self::server::lost_defaults;
 use self::trial::IndexTrial;
 use super::dialect::ServerProfile;
 use super::layout::{ReplicaLayout, TableLayout};

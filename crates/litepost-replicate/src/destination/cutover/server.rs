@@ -4,6 +4,7 @@ use litepost_sql::dialect::Dialect;
 
 use super::trial::{self, IndexTrial};
 use super::{CutoverPlan, TableCutoverPlanner, binary_collation_index, expression, is_unique_constraint, sequences};
+use crate::destination::Obstacle;
 use crate::destination::dialect::ServerProfile;
 use crate::destination::existing::ExistingColumn;
 use crate::destination::layout::{ColumnLayout, ReplicaLayout, TableLayout};
@@ -64,8 +65,8 @@ pub(super) fn plan_table(
 
     for (column, target_column) in planner.columns() {
         let column_path = format!("{}.{}", source.name, column.name);
-        match expression::translate_default(planner, column, target_column) {
-            _ if column.default.as_ref().is_none_or(|default| default.eq_ignore_ascii_case("null")) => {}
+        match expression::translate_default(planner.server, column, target_column) {
+            _ if !has_default(column) => {}
             Some(default) => {
                 let quoted_column = planner.server.quote(&target_column.name);
                 // MySQL accepts the default of a long column only as part of its definition.
@@ -75,8 +76,14 @@ pub(super) fn plan_table(
                 } else {
                     format!("ALTER COLUMN {quoted_column} SET DEFAULT ({default})")
                 };
-                plan.add_action(&format!("the default of {column_path}"), [planner.alter_table_sql(&clause)]);
+                let description = format!("the default of {column_path}");
+                if column.not_null || target_column.is_key {
+                    plan.add_required_action(&description, planner.alter_table_sql(&clause));
+                } else {
+                    plan.add_action(&description, [planner.alter_table_sql(&clause)]);
+                }
             }
+            None if planner.existing_column(target_column).is_some_and(|existing| existing.has_default) => {}
             None => plan.report_omission(&format!("the default of {column_path}"), NO_EQUIVALENT),
         }
 
@@ -101,6 +108,53 @@ pub(super) fn plan_table(
         }
     }
     Ok(())
+}
+
+fn has_default(column: &Column) -> bool {
+    column.default.as_ref().is_some_and(|default| !default.eq_ignore_ascii_case("null"))
+}
+
+/// An obstacle for each required column whose default cannot be translated, until the user has given it one.
+pub(in crate::destination) fn lost_defaults(server: &ServerProfile, layout: &TableLayout) -> Vec<Obstacle> {
+    if server.dialect == Dialect::Sqlite || !layout.is_created_by_litepost() {
+        return Vec::new();
+    }
+
+    let is_postgres = server.dialect == Dialect::Postgres;
+    let find_obstacle = |(column, target_column): (&Column, &ColumnLayout)| {
+        let is_required =
+            (column.not_null || target_column.is_key) && !(target_column.is_key && layout.source.key_is_rowid);
+        let existing = layout.existing_table.as_ref().and_then(|table| table.column(server, &target_column.name));
+        // In MySQL, adding NOT NULL later would remove the default.
+        let is_completed = existing.is_some_and(|existing| existing.has_default && (is_postgres || existing.not_null));
+        if !is_required
+            || is_completed
+            || !has_default(column)
+            || expression::translate_default(server, column, target_column).is_some()
+        {
+            return None;
+        }
+
+        let name = server.quote(&target_column.name);
+        let clause = if is_postgres {
+            format!("ALTER COLUMN {name} SET DEFAULT")
+        } else {
+            format!("MODIFY COLUMN {name} {} NOT NULL DEFAULT", target_column.sql_type)
+        };
+        Some(Obstacle::new(
+            format!(
+                "INSERTs that omit {}.{} would fail, because its default has no exact equivalent: {}",
+                layout.source.name,
+                column.name,
+                column.default.as_deref()?
+            ),
+            format!(
+                "complete this with the target's expression, and run it there: ALTER TABLE {} {clause} (EXPRESSION)",
+                layout.quoted_table
+            ),
+        ))
+    };
+    layout.source.columns.iter().zip(&layout.target_columns).filter_map(find_obstacle).collect()
 }
 
 /// Makes the target assign the key that SQLite assigns.

@@ -77,7 +77,7 @@ impl PostgresSession {
             )
         })?;
         session.server.schema_prefix = format!("{}.", session.server.quote(&schema));
-        session.server.is_public_by_default = schema == "public" && !database.names_schema();
+        session.server.is_public_by_default = schema == "public" && !database.address.names_schema();
         Ok(session)
     }
 

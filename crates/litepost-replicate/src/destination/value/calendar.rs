@@ -1,4 +1,4 @@
-//! Reads Julian days and compact times, and recognises a column that holds them.
+//! Reads Julian days and compact times, and recognises a column that holds no Unix times.
 
 #[cfg(test)]
 mod tests;
@@ -6,6 +6,7 @@ mod tests;
 use jiff::SignedDuration;
 use jiff::civil::{Date, DateTime};
 
+use super::epochs::{self, EPOCHS};
 use super::time::{self, EPOCH, TimeUnit};
 use super::{Affinity, NumberUnit, decimal_of};
 use crate::table::SourceValue;
@@ -65,6 +66,8 @@ pub(in crate::destination) fn is_placeholder(value: &SourceValue) -> bool {
             || read_julian_day(&number).is_some_and(|datetime| datetime.date() == Date::MAX)
             || number.starts_with("9999")
             || number.starts_with("253402")
+            // .NET's `DateTime.MaxValue`, in ticks.
+            || (number.len() == 19 && number.starts_with("315537897"))
     })
 }
 
@@ -73,7 +76,13 @@ pub(in crate::destination) fn means_never(value: &SourceValue) -> bool {
     decimal_of(value).and_then(|number| TimeUnit::detect_never(number.parse().ok()?)).is_some()
 }
 
-/// The unit `julian` or `compact`, if all `numbers` are times of 1900 to 2100 in it. They include no placeholders.
+/// Whether `value` has the size of Unix nanoseconds, and of no other form.
+pub(in crate::destination) fn is_unix_nanoseconds(value: &SourceValue) -> bool {
+    NumberUnit::unix_by_size(value) == Some(NumberUnit::Unix(TimeUnit::Nanos))
+        && decimal_of(value).is_some_and(|number| !epochs::is_recognised(&number))
+}
+
+/// The unit other than a Unix one in which all `numbers` are plausible times. They include no placeholders.
 pub(in crate::destination) fn recognise_unit(numbers: &[SourceValue], affinity: Affinity) -> Option<NumberUnit> {
     let are_all_plausible = |read: &dyn Fn(&SourceValue) -> Option<DateTime>| {
         let is_plausible = |number| read(number).is_some_and(|datetime| (1900..=2100).contains(&datetime.year()));
@@ -81,6 +90,12 @@ pub(in crate::destination) fn recognise_unit(numbers: &[SourceValue], affinity: 
     };
     if are_all_plausible(&|number| read_julian_day(&decimal_of(number)?)) {
         return Some(NumberUnit::Julian);
+    }
+
+    let decimals: Vec<String> = numbers.iter().filter_map(decimal_of).collect();
+    let epoch = EPOCHS.iter().find(|epoch| decimals.iter().all(|number| epoch.recognises(number)));
+    if let Some(epoch) = epoch.filter(|_| !decimals.is_empty()) {
+        return Some(NumberUnit::Epoch(epoch));
     }
 
     // Twelve digits are also milliseconds of 1976. A few seconds of those can all look like compact times.

@@ -6,6 +6,7 @@
 mod array;
 mod calendar;
 mod display;
+mod epochs;
 mod key;
 mod kind;
 mod spelling;
@@ -18,7 +19,7 @@ use std::net::IpAddr;
 use jiff::tz::TimeZone;
 use litepost_sql::dialect::{Dialect, MYSQL};
 
-pub(super) use self::calendar::{is_placeholder, means_never, recognise_unit};
+pub(super) use self::calendar::{is_placeholder, is_unix_nanoseconds, means_never, recognise_unit};
 pub(super) use self::display::display_values;
 pub(super) use self::key::KeyForm;
 pub(super) use self::kind::{Affinity, TypeKind, split_type};
@@ -63,6 +64,8 @@ pub(super) struct ColumnCodec {
     pub(super) unit: Option<NumberUnit>,
     /// Whether the size of a number may decide its unit.
     detects_unit: bool,
+    /// Whether the column has numbers that can only be Unix nanoseconds, so that its others are too.
+    pub(super) has_unix_nanoseconds: bool,
     /// Whether values may be changed as the server would change the application's own writes.
     pub(super) allows_rounding: bool,
     /// Whether decimals are rounded half to even, as Django does when it reads them from SQLite.
@@ -114,6 +117,7 @@ impl ColumnCodec {
             is_type_chosen: false,
             unit: chosen_type_and_unit.and_then(|(_, unit)| unit),
             detects_unit: false,
+            has_unix_nanoseconds: false,
             allows_rounding: false,
             ties_to_even: false,
             is_django_decimal: false,

@@ -113,6 +113,25 @@ fn a_number_is_converted_exactly_or_refused() {
 }
 
 #[test]
+fn a_count_from_another_epoch_is_read_only_on_request() {
+    for (unit, stored, expected, is_recognised) in [
+        ("ticks", "638452278001234560", "2024-03-05 09:30:00.123456", true),
+        ("filetime", "133541046000000000", "2024-03-05 09:30:00", true),
+        ("chrome", "13354104600000001", "2024-03-05 09:30:00.000001", true),
+        ("apple", "731323800.1234561", "2024-03-05 09:30:00.123456", false),
+        ("apple", "-0.25", "2000-12-31 23:59:59.750000", false),
+        ("spreadsheet", "45356.395833333336", "2024-03-05 09:30:00", true),
+    ] {
+        assert_eq!(convert(&format!("timestamp:{unit}"), stored).as_deref(), Some(expected), "{unit}");
+
+        let recognised_unit = recognise_unit(&[evaluate(stored)], Affinity::None).map(NumberUnit::name);
+        assert_eq!(recognised_unit, is_recognised.then_some(unit));
+        assert!(!is_recognised || convert("timestamp", stored).is_none(), "{unit}");
+    }
+    assert_eq!(convert("timestamp:ns", "638452278000000000").as_deref(), Some("1990-03-26 11:51:18"));
+}
+
+#[test]
 fn the_last_day_of_9999_means_never_unless_a_unit_is_given() {
     for (chosen_type, stored, expected) in [
         ("timestamp", "253402214400", "9999-12-31 00:00:00"),
