@@ -136,9 +136,9 @@ impl PostgresUrl {
     pub fn parse(text: &str, directory: &Path) -> Option<Result<Self, String>> {
         let (scheme, rest) = text.trim().split_once("://")?;
         // SQLAlchemy adds its driver, as in `postgresql+psycopg`.
-        let scheme = scheme.split('+').next()?.to_ascii_lowercase();
-        let is_postgres = ["postgres", "postgresql"].contains(&&*scheme);
-        is_postgres.then(|| Self::from_normalized_url(&format!("postgres://{rest}"), directory))
+        let scheme = scheme.to_ascii_lowercase();
+        let is_postgres = matches!(scheme.split('+').next(), Some("postgres" | "postgresql"));
+        is_postgres.then(|| Self::from_normalized_url(&format!("{scheme}://{rest}"), directory))
     }
 
     #[cfg(feature = "postgres")]
