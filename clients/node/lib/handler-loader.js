@@ -5,7 +5,6 @@ const { createRequire } = require("node:module");
 const path = require("node:path");
 const { pathToFileURL } = require("node:url");
 const util = require("node:util");
-const { servingHandler } = require("./jobs.js");
 
 const TYPESCRIPT = /\.[cm]?tsx?$/;
 // Loaders that `interpreter` or `env` may have chosen.
@@ -53,7 +52,7 @@ async function load(name) {
   const found = [loaded[exported], loaded.default?.[exported]].find((value) => typeof value === "function");
   if (!found) throw new TypeError(`the module exports no function named ${exported}`);
   if (util.types.isGeneratorFunction(found)) throw new TypeError("a generator cannot be a handler");
-  return servingHandler(found);
+  return found;
 }
 
 module.exports = { load };

@@ -42,6 +42,7 @@ def session(path):
     Member.__table__.create(engine)
     with Session(engine) as session:
         yield session
+        session.rollback()
     engine.dispose()
 
 

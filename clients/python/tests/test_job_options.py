@@ -1,6 +1,7 @@
 """A job's own retries and uniqueness: at its definition, and under the real relay."""
 
 import json
+import re
 import time
 from datetime import timedelta
 
@@ -207,6 +208,18 @@ def test_one_job_as_the_handler_serves_its_whole_set(site):
     until(lambda: site.delivered() == 1)
 
     assert (site.keys("index"), site.calls("mail")) == (["1"], [])
+
+
+def test_two_sinks_that_name_jobs_of_one_set_run_no_job_twice(site):
+    (site.folder / "jobs.py").write_text(JOBS)
+    site.configure("ordering = 'keyed'", function="jobs")
+    config = site.folder / "litepost.toml"
+    first_sink = re.search(r"\[app\.\w+\.sink\.\w+\].*", config.read_text(), re.S)[0]
+    config.write_text(config.read_text() + "\n" + first_sink.replace("]", "2]", 1).replace("jobs:jobs", "jobs:mail"))
+    site.sql("""INSERT INTO litepost_outbox (topic, type, payload) VALUES ('jobs', 'index', '{"row":1}')""")
+
+    assert "so a job could run twice" in site.cli("run", "--until-idle")
+    assert site.keys("index") == ["1"]
 
 
 def test_a_handler_that_is_a_job_of_two_sets_is_refused(path):

@@ -65,7 +65,7 @@ def _is_pending(item: object) -> bool:
 
 
 def _is_generator(result: object) -> bool:
-    return type(result) is GeneratorType and not inspect.isawaitable(result)
+    return type(result) is GeneratorType and not inspect.isawaitable(cast(object, result))
 
 
 async def _finish(work: Any) -> object:
@@ -79,7 +79,8 @@ async def _finish(work: Any) -> object:
         return await _run_generator_in_loop(work)
 
     # All of it ends before an error is raised, so that none of it runs beside the next attempt.
-    results = await asyncio.gather(*map(await_result, filter(_is_pending, work)), return_exceptions=True)
+    pending: list[object] = [item for item in work if _is_pending(item)]
+    results = await asyncio.gather(*map(await_result, pending), return_exceptions=True)
     for result in results:
         if isinstance(result, BaseException):
             raise result

@@ -37,8 +37,8 @@ class ReadingSession:
     def __init__(self, session: Any, connection: Any) -> None:
         self._session = weakref.ref(session)
         self._task = weakref.ref(task) if is_in_greenlet() and (task := asyncio.current_task()) else None
-        self._is_postgres = is_postgres(connection)
-        self._changes = self._count_changes(connection)
+        self._sqlite: Any = None if is_postgres(connection) else connection.connection.driver_connection
+        self.note_enqueue()
 
     @classmethod
     def find(cls, session: Any, connection: Any) -> ReadingSession | None:
@@ -56,12 +56,12 @@ class ReadingSession:
             return None
         return cls(session, connection)
 
-    def note_enqueue(self, connection: Any) -> None:
-        self._changes = self._count_changes(connection)
+    def note_enqueue(self) -> None:
+        self._changes = 0 if self._sqlite is None else self._sqlite.total_changes
 
-    def has_changed_rows(self, connection: Any) -> bool:
+    def has_changed_rows(self) -> bool:
         """Whether SQLite has counted changes since the last enqueue."""
-        return self._count_changes(connection) != self._changes
+        return self._sqlite is not None and self._sqlite.total_changes != self._changes
 
     def raise_after_close(self, connection: Any, message: str) -> None:
         """Called before the rollback. The error follows once the Session has released its connections."""
@@ -79,12 +79,9 @@ class ReadingSession:
 
         event.listen(session, "after_transaction_end", raise_error, once=True)
 
-    def _count_changes(self, connection: Any) -> int:
-        return 0 if self._is_postgres else connection.connection.driver_connection.total_changes
-
     def _has_written(self, connection: Any) -> bool:
-        if not self._is_postgres:
-            return self.has_changed_rows(connection)
+        if self._sqlite is not None:
+            return self.has_changed_rows()
 
         # A statement has failed, if the transaction can no longer be asked.
         with contextlib.suppress(Exception):

@@ -245,7 +245,7 @@ def require_transaction_before_reload(connection: Any, payload: object) -> None:
 
 def _no_session_transaction() -> NoTransaction:
     error = NoTransaction("no transaction is open on this SQLAlchemy Session")
-    error.hint = "add the business rows first, or use `with session.begin():`"
+    error.hint = "enqueue after adding the business rows and before their commit, or use `with session.begin():`"
     return error
 
 

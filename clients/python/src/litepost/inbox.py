@@ -17,7 +17,7 @@ import re
 import sqlite3
 import time
 from collections.abc import Callable
-from typing import Any, Literal, NamedTuple, get_args
+from typing import Any, Literal, NamedTuple
 
 from . import _inbox_drivers as drivers
 from . import _inbox_sql as sql
@@ -183,9 +183,7 @@ class Inbox:
 
     def schema_statements(self, dialect: Dialect | Literal["postgresql"]) -> list[str]:
         """The statements of ``schema``, for drivers and tools that execute one at a time."""
-        if dialect not in get_args(Dialect):
-            dialect = _dialect_named(dialect)
-        return sql.schema(self._table, dialect)
+        return sql.schema(self._table, _dialect_named(dialect))
 
     def claim(self, conn: Any, scope: str, message_id: str, *, digest: bytes | None = None) -> bool:
         """True when the message is this transaction's to handle; False when it was handled before.
@@ -335,5 +333,6 @@ def _dialect_named(name: object) -> Dialect:
         return "postgres"
     if "mysql" in text or "mariadb" in text:
         return "mysql"
-    warn_caller(f"unknown dialect {name!r}, so this is SQLite's DDL; write 'sqlite', 'postgres' or 'mysql'")
+    if name != "sqlite":
+        warn_caller(f"unknown dialect {name!r}, so this is SQLite's DDL; write 'sqlite', 'postgres' or 'mysql'")
     return "sqlite"

@@ -89,6 +89,8 @@ fn inbox_claim_claims_nothing_if_no_command_follows_the_dashes() {
     let project = inbox();
     let answer = run_line(&project, "inbox claim --scope mail --id 1 --");
     assert!(answer.code == 2 && answer.says("no command follows `--`"), "{answer:?}");
+    let arguments = ["inbox", "claim", "--url", "sqlite:inbox.db", "--scope", "mail", "--id", "1", "--", ""];
+    assert!(project.bad(2, &arguments).contains("no command follows `--`"));
     assert_eq!(run_line(&project, "inbox claim --scope mail --id 1").stdout, "first\n");
 
     for (line, code) in [("inbox claim --scope mail --id 1", 1), ("inbox claim --scope mail --id --", 0)] {

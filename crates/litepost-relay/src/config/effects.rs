@@ -6,7 +6,7 @@
 mod connections;
 mod inherited;
 mod own;
-mod shared_handlers;
+pub(super) mod shared_handlers;
 
 use std::collections::HashSet;
 
@@ -39,7 +39,7 @@ pub(super) fn advice(spec: &AppSpec, app: &App) -> Vec<ConfigProblem> {
     }
 
     problems.extend(level_advice(&spec.level, &app_routes));
-    problems.extend(shared_handlers::errors(spec, app));
+    problems.extend(shared_handlers::errors(spec));
     problems
 }
 

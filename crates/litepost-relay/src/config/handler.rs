@@ -56,6 +56,10 @@ pub(super) fn complete_settings(
     let mut levels = target.tables.iter().map(|table| &table.level).chain([&target.level, &app.level]);
     let has_default_ordering = levels.all(|level| level.delivery.ordering.is_none());
     settings.options.insert("has_default_ordering".into(), has_default_ordering.into());
+
+    if let Some(other_sink) = super::effects::shared_handlers::overlapping_sink(app, target) {
+        settings.options.insert("overlapping_sink".into(), other_sink.into());
+    }
 }
 
 /// The application's files that give variables of `.env` another value, each with the names of those variables.

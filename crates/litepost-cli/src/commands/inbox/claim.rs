@@ -65,7 +65,7 @@ impl InboxClaimCommand {
         let [.., previous_word, last_word] = &words[..] else { return false };
         let is_value =
             (previous_word == "--id" && self.id == "--") || (previous_word == "--scope" && self.scope == "--");
-        self.is_bare() && last_word == "--" && !is_value
+        self.command.first().map_or(last_word == "--" && !is_value, String::is_empty)
     }
 }
 

@@ -4,14 +4,11 @@ use std::path::{Component, Path};
 
 use crate::config::problem::ConfigProblem;
 use crate::config::reader::TomlNode;
-use crate::config::resolve::{App, Destination};
 use crate::config::spec::{AppSpec, TargetSpec};
 
 /// One error for each sink that overlaps with an earlier one.
-pub(super) fn errors(spec: &AppSpec, app: &App) -> Vec<ConfigProblem> {
-    let sinks = spec.targets.iter().zip(&app.destinations);
-    let handlers = sinks.filter(|(_, destination)| destination.kind.name == "handler");
-    let handlers: Vec<_> = handlers.map(|(target, destination)| HandlerSink { target, destination }).collect();
+pub(super) fn errors(spec: &AppSpec) -> Vec<ConfigProblem> {
+    let handlers: Vec<_> = handler_sinks(spec).collect();
 
     let errors = handlers.iter().enumerate().filter_map(|(index, sink)| {
         let earlier =
@@ -27,14 +24,26 @@ pub(super) fn errors(spec: &AppSpec, app: &App) -> Vec<ConfigProblem> {
     errors.collect()
 }
 
+/// Another sink that would run the same jobs, if its handler and that of `target` turn out to be of one set.
+pub(in crate::config) fn overlapping_sink<'a>(spec: &'a AppSpec, target: &TargetSpec) -> Option<&'a str> {
+    let sink = HandlerSink::new(target);
+    let mut others = handler_sinks(spec).filter(|other| other.target.path != target.path);
+    others.find(|other| other.has_environment_of(&sink) && other.overlaps(&sink)).map(|other| &*other.target.path)
+}
+
+fn handler_sinks(spec: &AppSpec) -> impl Iterator<Item = HandlerSink<'_>> {
+    let is_handler = |target: &&TargetSpec| target.kind.as_ref().is_some_and(|kind| kind.value == "handler");
+    spec.targets.iter().filter(is_handler).map(HandlerSink::new)
+}
+
 /// The change of `topics` that separates two sinks.
 fn edit(earlier: &HandlerSink<'_>, later: &HandlerSink<'_>) -> String {
     const DEFAULT_JOB_TOPIC: &str = "jobs";
 
-    let takes_all = |sink: &HandlerSink<'_>| sink.destination.topics.iter().any(|pattern| pattern == "*");
+    let takes_all = |sink: &HandlerSink<'_>| sink.topics.iter().any(|pattern| pattern == "*");
     let (wide, narrow) = if takes_all(earlier) { (earlier, later) } else { (later, earlier) };
     if !takes_all(wide) {
-        let shared = wide.destination.topics.iter().filter(|pattern| narrow.takes_some_of(pattern));
+        let shared = wide.topics.iter().filter(|pattern| narrow.takes_some_of(pattern));
         return format!("take {:?} from only one of them", Vec::from_iter(shared));
     }
 
@@ -48,13 +57,24 @@ fn edit(earlier: &HandlerSink<'_>, later: &HandlerSink<'_>) -> String {
 
 struct HandlerSink<'a> {
     target: &'a TargetSpec,
-    destination: &'a Destination,
+    topics: Vec<String>,
 }
 
-impl HandlerSink<'_> {
+impl<'a> HandlerSink<'a> {
+    fn new(target: &'a TargetSpec) -> Self {
+        Self {
+            target,
+            topics: target.keys.topics.as_ref().map_or_else(|| vec!["*".to_owned()], |given| given.value.0.clone()),
+        }
+    }
+
+    fn has_environment_of(&self, other: &Self) -> bool {
+        self.connection_value("env") == other.connection_value("env") && self.directory() == other.directory()
+    }
+
     fn has_handler_of(&self, other: &Self) -> bool {
         let is_same = |key| self.connection_value(key) == other.connection_value(key);
-        ["python", "node", "command", "env"].into_iter().all(is_same) && self.directory() == other.directory()
+        ["python", "node", "command"].into_iter().all(is_same) && self.has_environment_of(other)
     }
 
     /// Sinks with different conditions are taken to divide the events between them.
@@ -62,16 +82,16 @@ impl HandlerSink<'_> {
         let conditions = [self.conditions(), other.conditions()];
         let is_divided = conditions[0] != conditions[1] && conditions.iter().all(Option::is_some);
 
-        !is_divided && self.destination.topics.iter().any(|pattern| other.takes_some_of(pattern))
+        !is_divided && self.topics.iter().any(|pattern| other.takes_some_of(pattern))
     }
 
     fn takes_some_of(&self, pattern: &str) -> bool {
-        self.destination.topics.iter().any(|own_pattern| patterns_overlap(own_pattern, pattern))
+        self.topics.iter().any(|own_pattern| patterns_overlap(own_pattern, pattern))
     }
 
     /// Its `headers` and `where`, unless it has neither.
     fn conditions(&self) -> Option<impl PartialEq> {
-        let headers = &self.destination.headers;
+        let headers = self.target.keys.headers.as_ref().map_or(&[][..], |given| &given.value.0);
         let expression = self.target.expressions.r#where.as_ref().map(|setting| &setting.value);
         (!headers.is_empty() || expression.is_some()).then_some((headers, expression))
     }
