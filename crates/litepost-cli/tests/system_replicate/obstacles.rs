@@ -91,7 +91,9 @@ fn the_outbox_moves_into_the_applications_unused_one() {
     assert_eq!(server.psql("SELECT schemaname FROM pg_tables WHERE tablename = 'litepost_outbox'"), "litepost");
 
     let sink = "[app.a.sink.s]\ntype = 'file'\nconnection.path = 'out.jsonl'";
-    project.configure(&format!("[app.a]\ndatabase = '{}?schema=litepost'\n{sink}", server.url()));
+    // As SQLAlchemy writes it.
+    let url = server.url().replace("postgres://", "postgresql+psycopg://") + "?options=-c+search_path%3Dlitepost";
+    project.configure(&format!("[app.a]\ndatabase = '{url}'\n{sink}"));
     project.good(&["run", "--until-idle"]);
     assert_eq!(project.json_lines("out.jsonl").len(), 1);
 }
@@ -128,4 +130,7 @@ fn an_exclusion_removes_the_copied_values_once() {
     project.execute("app.db", "ALTER TABLE users ADD plan; ALTER TABLE admins ADD plan");
     replicate(&project, &url, 0, &["--until-idle"]);
     assert_eq!(server.psql(ROWS), "1|own\n2|\n3|z");
+
+    server.psql(output.lines().find_map(|line| line.split_once("run there: ")).unwrap().1);
+    assert_eq!(server.psql(ROWS), "1|own\n2|\n3|");
 }

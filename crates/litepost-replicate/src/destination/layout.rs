@@ -2,6 +2,7 @@
 
 mod column;
 mod options;
+mod refusal;
 
 use std::collections::BTreeMap;
 
@@ -9,6 +10,7 @@ use litepost_sql::dialect::{Dialect, MYSQL};
 
 pub(super) use self::column::{ColumnChange, ColumnLayout};
 pub(super) use self::options::LayoutOptions;
+pub(super) use self::refusal::column_refusals;
 use super::cutover::{self, AddedForeignKey};
 use super::dialect::{ServerProfile, short_hash};
 use super::existing::{self, ExistingColumn, ExistingTable};
@@ -19,7 +21,7 @@ use super::session::{TargetSession, TransactionStep};
 use super::shared::{self, SourceTag};
 use super::type_map::TypeMap;
 use super::value::TypeKind;
-use super::{ReplicaOwner, ReplicaSchema, leftovers, refused, time_check};
+use super::{ReplicaOwner, ReplicaSchema, leftovers, refused};
 use crate::table::{Column, ROWID_COLUMN, Table};
 use crate::{Error, TimeZones};
 
@@ -316,10 +318,7 @@ pub(super) fn read_layouts(
         layout.cleared_columns = leftovers::newly_excluded_columns(&server, schema, &layout, &options.copied_columns);
         // A free table is missing, empty or already this replica's, so it has no rows to overwrite.
         layout.may_delete_rows |= schema.overwrite && ownership != TableOwnership::Free;
-        layouts.refusals.extend(
-            (0..layout.target_columns.len())
-                .filter_map(|column_index| column_type_refusal(&server, &layout, column_index)),
-        );
+        layouts.refusals.extend(column_refusals(&server, &layout));
         layouts.tables.insert(table.name.clone(), layout);
     }
 
@@ -487,9 +486,11 @@ fn apply_cutover_state(layout: &mut TableLayout, overwrite: bool, options: &Layo
         || names.any(|name| current_record.types.get(name) != layout.planned_record.types.get(name));
 
     // `overwrite` takes a table back if its columns have changed, or in any case with `allows_discarding`.
-    // An `overwrite` that was already set before the cutover is no request to undo it.
-    let corrects_type = is_retyped && !options.keeps_cut_over_tables;
-    let undoes_cutover = overwrite && !current_record.overwrote && (corrects_type || options.allows_discarding);
+    // An `overwrite` that was already set before the cutover is no request to undo it, unless another copy of the source asks.
+    let is_repeated_option =
+        current_record.overwrote && current_record.epoch.is_none_or(|epoch| Some(epoch) == layout.planned_record.epoch);
+    let corrects_type = is_retyped && !current_record.overwrote && !options.cutover.keeps_tables;
+    let undoes_cutover = overwrite && !is_repeated_option && (corrects_type || options.cutover.allows_discarding);
     layout.is_handed_over = !undoes_cutover;
 
     // The cutover has removed the key that litepost gave a table without one, which is no reason to copy it again.
@@ -604,55 +605,5 @@ pub(super) fn build_column_layout(
         is_generated: existing_column.is_some_and(|existing_column| existing_column.is_generated),
         change,
         recognised_unit: time_sample.and_then(|sample| sample.recognised_unit),
-    })
-}
-
-/// Why the column's type or collation in the target cannot hold its values exactly; `None` if it can.
-pub(super) fn column_type_refusal(
-    server: &ServerProfile,
-    layout: &TableLayout,
-    column_index: usize,
-) -> Option<StartRefusal> {
-    let table = &layout.source;
-    let target_column = &layout.target_columns[column_index];
-    let existing_column =
-        layout.existing_table.as_ref().and_then(|existing| existing.column(server, &target_column.name));
-    let column = format!("{}.{}", table.name, table.columns[column_index].name);
-    let kind = target_column.codec.kind;
-
-    if let Some(refusal) = time_check::unit_refusal(layout, column_index) {
-        return Some(refusal);
-    }
-
-    // A lossy type changes values in ways that litepost does not check, and `Other` is one that it does not know.
-    if kind == TypeKind::Lossy || (target_column.is_key && !kind.can_be_key()) {
-        let message = format!("the type {} cannot hold {column} exactly", target_column.sql_type);
-        return Some(StartRefusal { message, hint: "choose another type for the column" });
-    }
-    // MySQL has no cast with which to ask what it would store.
-    if kind == TypeKind::Other
-        && server.dialect == MYSQL
-        && !target_column.codec.allows_rounding
-        && !target_column.is_generated
-    {
-        let message =
-            format!("litepost does not know whether the type {} holds {column} exactly", target_column.sql_type);
-        return Some(StartRefusal {
-            message,
-            hint: "choose another type for the column, or accept the risk with --round",
-        });
-    }
-
-    let collation = existing_column
-        .filter(|_| target_column.change == ColumnChange::None)
-        .map_or("", |existing_column| existing_column.collation.as_str());
-    // In SQLite the same collation on both sides merges the same keys.
-    let source_merges_keys =
-        server.dialect == Dialect::Sqlite && table.key_collations.iter().any(|name| name != "BINARY");
-    // Keys are compared exactly only without a collation, or with one of MySQL's binary ones.
-    let target_merges_keys = !collation.is_empty() && !collation.ends_with("_bin");
-    (target_column.is_key && target_merges_keys && !source_merges_keys).then(|| StartRefusal {
-        message: format!("the target's collation for {column} takes different keys for equal"),
-        hint: "give the column a binary collation, or drop the table so that litepost creates it",
     })
 }

@@ -113,6 +113,17 @@ pub type NextRows<'a> = &'a mut dyn FnMut(&str, Option<&RowKey>) -> Result<Vec<S
 /// By table, the source's columns that its last copy has filled; `None` if the replica excluded nothing then.
 pub type CopiedColumns = BTreeMap<String, Option<Vec<String>>>;
 
+/// What `overwrite` may do to rows that the application may have written since a cutover.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct CutoverPolicy {
+    /// It takes back every table that was cut over.
+    pub allows_discarding: bool,
+    /// It takes back none, not even for a new column or type, because the cutover was not this replica's.
+    pub keeps_tables: bool,
+    /// It refuses rows that this source is not recorded to have written, because the source has a fence.
+    pub protects_rows: bool,
+}
+
 /// How a source row differs from the target's.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RowDifference {
@@ -183,6 +194,9 @@ pub trait ReplicaTarget: Send {
         Ok(None)
     }
 
+    /// Fails if a table belongs to the application since a cutover. Needs a plan.
+    fn require_no_cut_over_tables(&self) -> Result<(), Error>;
+
     /// Why the first copy must not begin; none once it has. Needs [`ReplicaTarget::check_times`].
     fn first_copy_obstacles(&mut self) -> Result<Vec<Obstacle>, Error>;
 
@@ -214,14 +228,8 @@ pub trait ReplicaTarget: Send {
     /// From the next plan on, `overwrite` takes no table from another source.
     fn yield_tables(&mut self);
 
-    /// From the next plan on, `overwrite` takes back every table that was cut over, and not only those with a new column or type.
-    fn allow_discarding(&mut self) {}
-
-    /// From the next plan on, `overwrite` takes back no table that was cut over.
-    fn keep_cut_over_tables(&mut self);
-
-    /// From the next plan on, refuses rows that this source is not recorded to have written, even with `overwrite`.
-    fn protect_rows(&mut self) {}
+    /// From the next plan on, `overwrite` follows this policy.
+    fn set_cutover_policy(&mut self, policy: CutoverPolicy);
 
     /// Those of the last plan's [`TargetPlan::histories`] that hold the application's data, so that the copy is incomplete.
     fn uncopied_tables(&self) -> &[String] {

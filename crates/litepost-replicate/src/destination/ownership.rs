@@ -114,7 +114,7 @@ pub(super) fn determine_ownership(
         None if session.query(&any_row_query)?.is_empty() => TableOwnership::Free,
         None if is_server && !existing.has_litepost_marker && is_migration_history(name) => {
             // The name alone is not proof: a table called `version` may hold the application's data.
-            let is_fenced = options.protects_cut_over_rows && !options.keeps_cut_over_tables;
+            let is_fenced = options.cutover.protects_rows && !options.cutover.keeps_tables;
             if is_fenced || !is_application_version_table(name, existing) {
                 TableOwnership::MigrationHistory
             } else if overwrite {
@@ -212,16 +212,16 @@ pub(super) fn check_tables(
         describe_tables(ownership, singular, plural).map(|message| StartRefusal { message, hint })
     };
     let mut refusals: Vec<_> = UNUSABLE_TABLES.into_iter().filter_map(refusal).collect();
-    if !(schema.overwrite && options.allows_discarding) {
+    if !(schema.overwrite && options.cutover.allows_discarding) {
         refusals.extend(cut_over_message.clone().map(|message| StartRefusal { message, hint: AFTER_CUTOVER_HINT }));
     }
 
     // After a cutover, rows without a record may be the application's live data.
-    if options.protects_cut_over_rows {
+    if options.cutover.protects_rows {
         refusals.extend(unrecorded_after_cutover(tables));
     }
-    let must_spare_other_sources = options.spares_other_sources || options.protects_cut_over_rows;
-    let has_rows_message = has_rows_message.filter(|_| !options.protects_cut_over_rows);
+    let must_spare_other_sources = options.spares_other_sources || options.cutover.protects_rows;
+    let has_rows_message = has_rows_message.filter(|_| !options.cutover.protects_rows);
     if schema.overwrite && !(must_spare_other_sources && other_source_message.is_some()) {
         let messages = other_source_message.into_iter().chain(cut_over_message).chain(has_rows_message);
         return (refusals, messages.map(|note| note + "; the rows are replaced").collect());
@@ -240,7 +240,7 @@ pub(super) fn check_tables(
 /// What to do about target tables that hold the rows of another source, or else of the application.
 fn occupied_tables_hint(has_other_source: bool, options: &LayoutOptions) -> &'static str {
     // A replica spares other sources once the tables have been its own.
-    if has_other_source && options.spares_other_sources && !options.protects_cut_over_rows {
+    if has_other_source && options.spares_other_sources && !options.cutover.protects_rows {
         "it has taken the table from this replica; give one of them another database or schema, or stop the other and \
          start this one again with --overwrite"
     } else if has_other_source {

@@ -16,8 +16,8 @@ use super::shared::{self, SharedTableAccess};
 use super::time_check::{self, TimeExample, TimeNotes};
 use super::writer::{TargetWriter, WriteFailure};
 use super::{
-    CompatibilityProblem, CopiedColumns, CutoverReport, MigrationHistory, NextRows, Obstacle, ReplicaOwner,
-    ReplicaPosition, ReplicaSchema, ReplicaTarget, RowDifference, TargetPlan,
+    CompatibilityProblem, CopiedColumns, CutoverPolicy, CutoverReport, MigrationHistory, NextRows, Obstacle,
+    ReplicaOwner, ReplicaPosition, ReplicaSchema, ReplicaTarget, RowDifference, TargetPlan,
 };
 use super::{
     constraints, cutover, ddl, leftovers, notes, obstacles, other_schema, plan, refused, round_trip, scan, verify,
@@ -447,6 +447,10 @@ impl ReplicaTarget for SqlReplica {
         Ok(obstacle.filter(|_| !self.layouts.is_first_copy()).map(|obstacle| obstacle.to_string()))
     }
 
+    fn require_no_cut_over_tables(&self) -> Result<(), Error> {
+        self.layouts.tables.keys().try_for_each(|table| self.layouts.writable_table(table).map(drop))
+    }
+
     fn first_copy_obstacles(&mut self) -> Result<Vec<Obstacle>, Error> {
         Ok(obstacles::before_first_copy(self.writer.session()?, &self.schema, &self.layouts)?)
     }
@@ -457,10 +461,6 @@ impl ReplicaTarget for SqlReplica {
 
     fn set_copied_columns(&mut self, columns: CopiedColumns) {
         self.options.copied_columns = columns;
-    }
-
-    fn keep_cut_over_tables(&mut self) {
-        self.options.keeps_cut_over_tables = true;
     }
 
     fn check_times(&mut self, source: &rusqlite::Connection, copied: &BTreeSet<String>) -> Result<TimeNotes, Error> {
@@ -483,12 +483,8 @@ impl ReplicaTarget for SqlReplica {
         self.options.spares_other_sources = true;
     }
 
-    fn allow_discarding(&mut self) {
-        self.options.allows_discarding = true;
-    }
-
-    fn protect_rows(&mut self) {
-        self.options.protects_cut_over_rows = true;
+    fn set_cutover_policy(&mut self, policy: CutoverPolicy) {
+        self.options.cutover = policy;
     }
 
     fn uncopied_tables(&self) -> &[String] {

@@ -212,6 +212,8 @@ impl Replication {
         let mut report = target.cutover(&shape.schema.sequences(source)?, dry_run)?;
         report.untranslated.extend(omitted_objects);
         report.notes.extend(late_notes.into_iter().chain(unit_warnings));
+        let gaps = changes::lacks(source)?.into_iter().map(|(table, reason)| reason.describe(&table));
+        report.notes.extend(gaps.map(|gap| gap + "; only a snapshot before the cutover sends its rows again"));
         if dry_run {
             report.notes.extend(self.dry_run_warnings(source, &plan, &state)?);
         }

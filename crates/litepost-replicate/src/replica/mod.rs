@@ -64,7 +64,7 @@ use self::state::ReplicaState;
 pub use self::uninstall::{UninstallOutcome, plan_uninstall, uninstall};
 pub use self::verify::{FENCED_DIFFERENCE_HINT, ReplicaComparison, TableComparison};
 use crate::catalog::{self, SkippedTable};
-use crate::destination::{Obstacle, ReplicaOwner, ReplicaTarget, TargetAddress};
+use crate::destination::{CutoverPolicy, Obstacle, ReplicaOwner, ReplicaTarget, TargetAddress};
 use crate::table::Table;
 use crate::{Error, ReplicationOptions, TimeZones};
 
@@ -225,6 +225,9 @@ impl Replication {
         let mut state = ReplicaState::from_ledger(target.position()?.as_ref());
         target.set_copied_columns(state.copied_columns());
         let target_plan = target.plan(&shape.schema)?;
+        if state.tables.is_empty() {
+            target.require_no_cut_over_tables()?;
+        }
         // A table that was cut over needs no new copy, unless its definition or triggers have changed.
         state.keep_cut_over_copies(&shape, &target_plan);
 
@@ -519,16 +522,12 @@ impl Replication {
 
         // Only an explicit repair replaces rows that the application may have written since a cutover. Any fence counts,
         // because another spelling of the URL gives a replica another name.
-        if self.is_repairing && self.is_overwrite_explicit {
-            target.allow_discarding();
-            return Ok(target);
-        }
-        if fence::has_any(source)? {
-            target.protect_rows();
-        }
-        if !fence::is_source_read_only(source, &self.destination)? {
-            target.keep_cut_over_tables();
-        }
+        let allows_discarding = self.is_repairing && self.is_overwrite_explicit;
+        target.set_cutover_policy(CutoverPolicy {
+            allows_discarding,
+            keeps_tables: !allows_discarding && !fence::is_source_read_only(source, &self.destination)?,
+            protects_rows: !allows_discarding && fence::has_any(source)?,
+        });
         Ok(target)
     }
 }

@@ -84,7 +84,7 @@ impl<'a> OutboxMove<'a> {
         };
         if has_imported && !is_closed {
             return Err(CommandError::user(
-                "this outbox was moved to the target before, and was opened again afterwards",
+                "this outbox was moved to the target before, and was opened again afterwards or is a backup",
                 "move it to a database or schema that has no outbox",
             ));
         }

@@ -124,7 +124,11 @@ fn uninstall_and_report(
     if has_shared_target {
         out.line("--remove-source NAME deletes a source's rows from the target; to replicate a file again, use --take-over first")?;
     } else if !uninstalled_databases.is_empty() {
-        out.line("to replicate again, use an empty database, or replace the target's rows with --overwrite")?;
+        let options =
+            if removals.iter().any(|removal| removal.was_cut_over) { "--repair --overwrite" } else { "--overwrite" };
+        out.line(format_args!(
+            "to replicate again, use an empty database, or replace the target's rows with {options}"
+        ))?;
     }
     out.flush()
 }

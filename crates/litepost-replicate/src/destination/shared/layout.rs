@@ -64,10 +64,7 @@ pub(in crate::destination) fn read_layouts(
         layout.current_record = copy_records.get(name).filter(|record| is_own(record)).cloned();
         add_column_layouts(session, &mut layout, &type_map, options)?;
         require_compatible_columns(&server, tag, &layout)?;
-        layouts.refusals.extend(
-            (0..layout.target_columns.len())
-                .filter_map(|column_index| layout::column_type_refusal(&server, &layout, column_index)),
-        );
+        layouts.refusals.extend(layout::column_refusals(&server, &layout));
         layouts.tables.insert(table.name.clone(), layout);
     }
 
