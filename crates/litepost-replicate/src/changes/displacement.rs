@@ -69,14 +69,20 @@ pub(super) fn create_statements(builder: &CaptureTriggerBuilder<'_>, table_id: &
 
     let stored_row = format!("FROM {} AS {STORED_ROW} WHERE {}", quote(&table.name), notes.is_row_sql(STORED_ROW));
     let image = builder.stored_row_sql(STORED_ROW, &stored_row);
-    // A note whose row is gone belongs to a write that is still under way, as in a cascade.
-    let note_conflicts = |extra_condition: &str, rows| {
-        format!(
-            "DELETE FROM {notes_name} WHERE EXISTS (SELECT 1 {stored_row}); {} \
-             UPDATE {notes_name} SET litepost_image = {image} WHERE litepost_image ISNULL;",
-            notes.insert_sql(&probes, extra_condition, &columns, rows)
-        )
-    };
+    let clear_notes = format!("DELETE FROM {notes_name} WHERE EXISTS (SELECT 1 {stored_row})");
+    let fill_images = format!("UPDATE {notes_name} SET litepost_image = {image} WHERE litepost_image ISNULL;");
+    let before_insert = format!("{clear_notes}; {} {fill_images}", notes.insert_sql(&probes, "", &columns, &["NEW"]));
+
+    // An UPDATE may be a cascade of a REPLACE that is under way. So unless it has conflicts of its own, it clears only the
+    // note of a key that it changes.
+    let only_other_rows = format!(" AND {}", is_other_row_sql(table));
+    let before_update = format!(
+        "DELETE FROM {notes_name} WHERE {} AND NOT ({}); {} {clear_notes} AND litepost_image NOTNULL \
+         AND EXISTS (SELECT 1 FROM {notes_name} WHERE litepost_image ISNULL); {fill_images}",
+        notes.is_row_sql("OLD"),
+        notes.is_row_sql("NEW"),
+        notes.insert_sql(&probes, &only_other_rows, &columns, replace_probes::update_rows(table))
+    );
     let send_deletions =
         format!("UPDATE {notes_name} SET litepost_is_gone = 1 WHERE NOT EXISTS (SELECT 1 {stored_row});");
 
@@ -89,11 +95,8 @@ pub(super) fn create_statements(builder: &CaptureTriggerBuilder<'_>, table_id: &
             format!("AFTER UPDATE OF litepost_is_gone ON {notes_name}"),
             format!("{append_deletion} DELETE FROM {notes_name} WHERE litepost_is_gone;"),
         ),
-        (format!("BEFORE INSERT ON {table_name}"), note_conflicts("", &["NEW"])),
-        (
-            format!("BEFORE {update} ON {table_name}"),
-            note_conflicts(&format!(" AND {}", is_other_row_sql(table)), replace_probes::update_rows(table)),
-        ),
+        (format!("BEFORE INSERT ON {table_name}"), before_insert),
+        (format!("BEFORE {update} ON {table_name}"), before_update),
         (format!("AFTER INSERT ON {table_name}"), send_deletions.clone()),
         (format!("AFTER {update} ON {table_name}"), send_deletions),
         // This row gets the usual event, also under `recursive_triggers`. Its cascades precede an AFTER trigger.
