@@ -56,16 +56,16 @@ pub(super) struct InboxClaimCommand {
 impl InboxClaimCommand {
     /// Whether the answer is all that is wanted, and no command follows.
     pub(super) fn is_bare(&self) -> bool {
-        self.command.is_empty()
+        self.command.first().is_none_or(String::is_empty)
     }
 
-    /// Whether the command line ends with `--`, as `-- $HANDLER` does if the variable is empty.
+    /// Whether `--` announces a command in vain, as in `-- $HANDLER` if the variable is empty.
     fn lacks_announced_command(&self) -> bool {
         let words: Vec<_> = std::env::args_os().collect();
         let [.., previous_word, last_word] = &words[..] else { return false };
         let is_value =
             (previous_word == "--id" && self.id == "--") || (previous_word == "--scope" && self.scope == "--");
-        self.command.first().map_or(last_word == "--" && !is_value, String::is_empty)
+        self.is_bare() && (!self.command.is_empty() || (last_word == "--" && !is_value))
     }
 }
 
