@@ -115,7 +115,7 @@ test("a recurring event shows its last run, and runs once more on request", asyn
   await row.getByText("dead letter").waitFor();
   await row.getByText("disabled").waitFor();
   assert.match(JSON.stringify(await api("recurring/run", { name: "report" })), /is disabled/);
-  assert.match(JSON.stringify(await api("recurring/run", { name: "other" })), /has no recurring event/);
+  assert.match(JSON.stringify(await api("recurring/run", { name: "other" })), /there is no recurring event/);
 
   reload('cron = "0 0 29 2 *"');
   const { recurring } = JSON.parse(litepost("status", "--json"));

@@ -38,7 +38,7 @@ pub enum Error {
     /// The source is older than the target.
     #[error("the target has changes that the source does not have: the source was restored from an older copy")]
     Restored,
-    /// A first copy or a cutover would end in wrong data, or in an application that fails.
+    /// As [`Error::Refused`], for several reasons.
     #[error("{}", Vec::from_iter(.0.iter().map(Obstacle::to_string)).join(". "))]
     Obstacles(Vec<Obstacle>),
     /// Continuing would be wrong or destructive.

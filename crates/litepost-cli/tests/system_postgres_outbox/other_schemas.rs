@@ -22,7 +22,7 @@ fn create_outbox(server: &Postgres, schema: &str) {
 }
 
 #[test]
-fn commands_name_the_other_outbox_and_migrate_proceeds() {
+fn commands_name_the_other_outbox_and_migrate_needs_a_schema() {
     let server = Postgres::start_with(&["fsync=off"]);
     create_outbox(&server, "litepost");
     let project = project_for(&server.url());
@@ -52,8 +52,8 @@ fn commands_name_the_other_outbox_and_migrate_proceeds() {
     // A second outbox may be intended, so a relay waits for it.
     let mut relay = project.relay();
     relay.until_logged("?schema=litepost");
-    let answer = project.litepost(&["migrate"]);
-    assert!(answer.code == 0 && answer.stderr.contains("?schema=litepost"), "{answer:#?}");
+    assert!(project.bad(1, &["migrate"]).contains("?schema=litepost"));
+    project.good(&["migrate", "--database", &format!("{}?schema=public", server.url())]);
     assert_eq!(project.litepost(&["migrate"]).stderr, "");
 
     project.good(&["enqueue", "--topic", "orders", "--id", "second", "--payload", "2"]);

@@ -15,7 +15,7 @@ fn retained_events(server: &Postgres, role: &str, schema: &str) -> Project {
         "[app.shop]\ndatabase = '{}'\nretain = '7d'\n[app.shop.sink.file]\ntype = 'file'\nconnection.path = 'events.jsonl'",
         url_of(server, role)
     ));
-    project.good(&["migrate"]);
+    project.good(&["migrate", "--database", &format!("{}?schema={schema}", url_of(server, role))]);
     server.psql(&format!("INSERT INTO {schema}.litepost_outbox (topic, payload) {EVENTS}"));
     project.good(&["run", "--until-idle"]);
     project

@@ -25,7 +25,11 @@ impl Obstacle {
 
     /// Fails with all of `obstacles`, if there are any.
     pub fn require_none(obstacles: Vec<Self>) -> Result<(), Error> {
-        if obstacles.is_empty() { Ok(()) } else { Err(Error::Obstacles(obstacles)) }
+        match <[Self; 1]>::try_from(obstacles) {
+            Ok([Self { message, hint }]) => Err(Error::Refused { message, hint }),
+            Err(obstacles) if obstacles.is_empty() => Ok(()),
+            Err(obstacles) => Err(Error::Obstacles(obstacles)),
+        }
     }
 }
 

@@ -70,8 +70,8 @@ mod system {
         let (server, certificate) = (HttpServer::start(), Certificate::new());
         let url = format!("https://localhost:{}/ready", tls_front::front(&certificate, server.port()));
         assert!(broken(&desk(&url, "")).contains("certificate"));
-        let wrong_file = format!(", tls_root_cert = {:?}", certificate.key());
-        assert!(broken(&desk(&url, &wrong_file)).contains("contains no certificate"));
+        let wrong_file = format!(", tls_root_cert = {:?}", certificate.key().with_extension("absent"));
+        assert!(broken(&desk(&url, &wrong_file)).contains("cannot be read"));
         let trusted = format!(", tls_root_cert = {:?}", certificate.cert());
         let blocked = Desk::new("webhook", "", &format!("{{ url = \"{url}\"{trusted} }}"));
         assert!(broken(&blocked).contains("allow_private_addresses"));

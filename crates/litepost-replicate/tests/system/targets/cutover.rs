@@ -136,6 +136,7 @@ pub(super) fn django_gets_its_types_and_constraints(server: &Server) {
           '{"b": [1e2], "a": null}', '::ffff:1.2.3.4', 'x', '00000000000000000000000000000001')"#,
     );
     app.options.types.insert("shop_order.took".into(), "interval".into());
+    app.options.types.insert("shop_order.total".into(), "numeric(9,1)".into());
     app.sync("");
     app.assert_verified();
     assert_eq!(
@@ -191,8 +192,7 @@ pub(super) fn a_migration_of_only_the_source_is_noticed(server: &Server) {
         server,
         &format!("{schema}; INSERT INTO schema_migrations VALUES ('1'); CREATE TABLE plan (id INTEGER PRIMARY KEY)"),
     );
-    let warnings =
-        || app.replication().cutover(true).unwrap().notes.iter().filter(|note| note.contains("has migrated")).count();
+    let warnings = || app.replication().cutover(true).unwrap().obstacles.len();
     app.sync("");
     assert_eq!(warnings(), 0);
     let migration =
@@ -204,6 +204,6 @@ pub(super) fn a_migration_of_only_the_source_is_noticed(server: &Server) {
         assert_eq!(warnings(), 0, "migration {n}");
     }
     app.sync(&migration(5));
-    assert!(app.replication().cutover(false).unwrap().notes.join("").contains("has migrated"));
+    assert!(app.replication().cutover(false).unwrap_err().to_string().contains("has migrated"));
     server.sql("DROP TABLE schema_migrations, alembic_version");
 }

@@ -310,6 +310,7 @@ fn seed_rows_are_replaced_and_the_migration_history_is_kept(server: &Server) {
     server.sql(create_again);
     app.sync("");
     assert_eq!(server.sql("SELECT * FROM roles"), "ours");
+    server.sql("UPDATE alembic_version SET v = 'later'");
     assert!(app.replication().cutover(false).unwrap().notes.iter().any(|note| note.contains("alembic_version")));
     server.sql(create_again);
     app.sync("");

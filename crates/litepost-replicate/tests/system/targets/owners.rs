@@ -67,6 +67,10 @@ pub(super) fn excluded_values_are_named_until_they_are_removed(server: &Server) 
         notes.retain(|note| note.contains("is left out"));
         notes
     };
+    leftovers();
+    assert_eq!(server.sql("SELECT count(digest) FROM holder"), "0");
+
+    server.sql("UPDATE holder SET digest = 'earlier'");
     let notes = leftovers();
     let named: Vec<&str> = notes.iter().map(|note| note.split(" is ").next().unwrap()).collect();
     assert_eq!(named, ["table token", "column holder.digest"]);
