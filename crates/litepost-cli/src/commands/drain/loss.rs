@@ -4,9 +4,11 @@
 
 use std::time::Duration;
 
+use litepost_core::DeliveryStop;
 use litepost_store::StoreError;
+use litepost_store::breaker::BreakerState;
 use litepost_store::operations::loss_check;
-use litepost_store::status::DestinationCondition;
+use litepost_store::status::{DestinationCondition, DestinationStatus};
 
 use super::{CONNECT_EVERY, DrainCommand, problem_of};
 use crate::commands::lost::{self, LossCheckOutcome};
@@ -75,7 +77,7 @@ impl<'a> LossCheck<'a> {
         if hands.dry_run {
             return Err(self.unchecked_error(&unchecked, "a dry run does not ask the relay")?);
         }
-        if self.has_condition(&unchecked, DestinationCondition::Paused)? {
+        if self.has_status(&unchecked, |status| status.condition == DestinationCondition::Paused)? {
             return Err(self.unchecked_error(&unchecked, "no relay connects to it while it is paused")?);
         }
 
@@ -105,28 +107,29 @@ impl<'a> LossCheck<'a> {
                 return Ok(());
             }
 
-            if let Some(stop) = problem_of(&places::locations(&unchecked), destination, DestinationCondition::Stopped)?
+            // The relay records a loss first, and then the stop that says how to recover from it.
+            let is_late = remaining_time().is_zero();
+            if (is_late || self.has_status(&unchecked, has_recorded_stop)?)
+                && let Some(stop) =
+                    problem_of(&places::locations(&unchecked), destination, DestinationCondition::Stopped)?
             {
                 let message = harmless(&format!("{destination}: {}", stop.statement()));
                 return Err(CommandError::user(message, harmless(&stop.next_step)));
             }
-            if remaining_time().is_zero() {
+            if is_late {
                 return Err(self.unchecked_error(&unchecked, "no relay has reached it in time")?);
             }
         }
     }
 
-    fn has_condition(
+    fn has_status(
         &self,
         outboxes: &[&SelectedOutbox],
-        condition: DestinationCondition,
+        predicate: impl Fn(&DestinationStatus) -> bool,
     ) -> Result<bool, CommandError> {
         for outbox in outboxes {
             let statuses = store::status(&outbox.location)?.destinations;
-            if statuses
-                .iter()
-                .any(|status| status.destination == self.command.destination && status.condition == condition)
-            {
+            if statuses.iter().any(|status| status.destination == self.command.destination && predicate(status)) {
                 return Ok(true);
             }
         }
@@ -154,4 +157,10 @@ impl<'a> LossCheck<'a> {
             "run this beside a relay that delivers, or with the destination's variables; --no-loss-check omits the check",
         ))
     }
+}
+
+/// Whether a relay has stored a stop, with its remedy.
+fn has_recorded_stop(status: &DestinationStatus) -> bool {
+    BreakerState::of(&status.state) == BreakerState::Stalled
+        || status.error.as_deref().and_then(DeliveryStop::read).is_some()
 }
