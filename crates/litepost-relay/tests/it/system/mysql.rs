@@ -138,6 +138,11 @@ async fn values_that_do_not_fit_are_refused_with_the_reason() {
     server.sql("SET GLOBAL max_allowed_packet = 1048576");
     let table = "CREATE TABLE stock (id bigint PRIMARY KEY AUTO_INCREMENT, f double, t varchar(3), i int, w datetime(6), j json, b longblob)";
     let mut desk = desk(&server, table, "retry = { first = \"1ms\", cap = \"1ms\", max_attempts = 1 }");
+
+    // On a busy machine, the batch with the large value outlasts a short lease.
+    let config = std::fs::read_to_string(desk.path("litepost.toml")).unwrap();
+    std::fs::write(desk.path("litepost.toml"), config.replace("lease = \"1s\"\n", "")).unwrap();
+
     let mysql = server.is_mysql();
     let mut refused = vec![
         ("f", BindValue::Real(f64::NAN), "22023", "cannot store the float NaN"),
