@@ -42,7 +42,9 @@ fn adapters() -> Result<()> {
     let files = read(&mut command("git", &["ls-files", "--cached", "--others", "--exclude-standard", "adapters"]))?;
     read(command("cp", &["--parents", "--dereference"]).args(files.lines()).arg(copy.path()))?;
     let mut patches = Vec::new();
-    for name in ["litepost", "litepost-core", "litepost-store", "litepost-inbox", "litepost-postgres"] {
+    for name in
+        ["litepost", "litepost-macros", "litepost-core", "litepost-store", "litepost-inbox", "litepost-postgres"]
+    {
         let directory = copy.path().join("crates").join(name);
         std::fs::create_dir_all(&directory)?;
         let archive = target().join(format!("package/{name}-{VERSION}.crate"));

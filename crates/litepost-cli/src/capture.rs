@@ -1,10 +1,9 @@
 //! Reports the captured tables whose change events are incomplete. Called by `status` and `doctor`. Invariant: only reads.
 
+use litepost_core::{HintScope, hint};
 use litepost_replicate::changes::{self, IncompleteReason};
 use serde::Serialize;
 
-use crate::hints;
-use crate::output::harmless;
 use crate::store::ReadOnlyStore;
 
 #[derive(Serialize)]
@@ -19,7 +18,7 @@ pub(crate) struct IncompleteCapture {
 
 /// The captured tables of `file` whose change events are incomplete. Empty for a file that cannot be read, which is
 /// reported with its destinations.
-pub(crate) fn find_incomplete_tables(file: &ReadOnlyStore) -> Vec<IncompleteCapture> {
+pub(crate) fn find_incomplete_tables(file: &ReadOnlyStore, scope: &HintScope) -> Vec<IncompleteCapture> {
     let connection = file.connection().ok().flatten();
     let incomplete_tables = connection.and_then(|connection| changes::lacks(connection).ok()).unwrap_or_default();
 
@@ -27,16 +26,20 @@ pub(crate) fn find_incomplete_tables(file: &ReadOnlyStore) -> Vec<IncompleteCapt
         let database = file.location.to_string();
         let was_capture_interrupted = reason == IncompleteReason::Gap;
         let next_step = if was_capture_interrupted {
-            let table = hints::quoted(&table);
-            let database = hints::quoted(&database);
-            harmless(&format!(
+            hint!(
                 "send its rows again with `litepost migrate --snapshot {table} --database {database}`, or set \
                  `snapshot_after_gap = true`"
-            ))
+            )
         } else {
-            "a running relay continues it".to_owned()
+            hint!("a running relay continues it")
         };
-        IncompleteCapture { database, summary: reason.describe(&table), table, next_step, lack: reason }
+        IncompleteCapture {
+            database,
+            summary: reason.describe(&table),
+            table,
+            next_step: next_step.render(scope),
+            lack: reason,
+        }
     };
     incomplete_tables.into_iter().map(describe_table).collect()
 }

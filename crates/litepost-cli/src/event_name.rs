@@ -3,7 +3,7 @@
 //! An id may be a number too, so `seq:` or `id:` can precede it. Invariant: a bare number is given its second meaning only if the
 //! first one names no event.
 
-use litepost_core::Seq;
+use litepost_core::{Seq, hint};
 use litepost_relay::stores::OutboxLocation;
 use litepost_store::operations::{self, positions_of};
 use litepost_store::{Snapshot, StoreError};
@@ -63,7 +63,7 @@ pub(crate) fn resolve_event(
         (None, Ok(_), _) => Err(ambiguous_position_error()),
         (None, Err(_), _) => Err(CommandError::user(
             format!("no stored event has the id {}", harmless(id_or_position)),
-            "give an event's id or position; `litepost tail --json` shows both",
+            hint!("give an event's id or position; `litepost tail --json` shows both"),
         )),
     }
 }

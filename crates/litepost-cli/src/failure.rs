@@ -3,6 +3,7 @@
 //! Made by the commands, shown by `report.rs`. Invariant: every failure that is shown has something to do next.
 
 use litepost::{EnqueueError, StoreError};
+use litepost_core::{Hint, hint};
 use litepost_relay::config::ConfigError;
 use litepost_store::operations::OperationError;
 
@@ -15,7 +16,7 @@ pub(crate) enum CommandError {
         /// What happened.
         message: String,
         /// What to do next.
-        hint: String,
+        hint: Hint,
     },
     /// The configuration.
     Config(Box<ConfigError>),
@@ -26,7 +27,7 @@ pub(crate) enum CommandError {
         /// What happened.
         message: String,
         /// What to do next.
-        hint: String,
+        hint: Hint,
     },
     /// The reader of stdout has closed it, as `head` does. This is not an error.
     BrokenPipe,
@@ -42,12 +43,12 @@ impl CommandError {
     pub(crate) const OURS: &str = "this is a bug in litepost; report it with the output above";
 
     /// The user's error.
-    pub(crate) fn user(message: impl Into<String>, hint: impl Into<String>) -> Self {
+    pub(crate) fn user(message: impl Into<String>, hint: impl Into<Hint>) -> Self {
         Self::User { message: message.into(), hint: hint.into() }
     }
 
     /// Something unexpected.
-    pub(crate) fn unexpected(message: impl Into<String>, hint: impl Into<String>) -> Self {
+    pub(crate) fn unexpected(message: impl Into<String>, hint: impl Into<Hint>) -> Self {
         Self::Unexpected { message: message.into(), hint: hint.into() }
     }
 
@@ -84,12 +85,8 @@ impl CommandError {
         let name = outbox.as_ref().display().to_string();
         let with = |message: String| if message.contains(&name) { message } else { format!("{name}: {message}") };
         match self {
-            Self::User { message, hint } => {
-                Self::User { message: with(message), hint: crate::hints::for_outbox(&hint, &name) }
-            }
-            Self::Unexpected { message, hint } => {
-                Self::Unexpected { message: with(message), hint: crate::hints::for_outbox(&hint, &name) }
-            }
+            Self::User { message, hint } => Self::User { message: with(message), hint: hint.about(&name) },
+            Self::Unexpected { message, hint } => Self::Unexpected { message: with(message), hint: hint.about(&name) },
             other => other,
         }
     }
@@ -97,7 +94,7 @@ impl CommandError {
 
 impl From<StoreError> for CommandError {
     fn from(error: StoreError) -> Self {
-        let (message, hint) = (error.to_string(), crate::hints::for_error(&error));
+        let (message, hint) = (error.to_string(), error.hint());
         match error {
             StoreError::Missing { .. }
             | StoreError::NotAFile { .. }
@@ -115,6 +112,8 @@ impl From<StoreError> for CommandError {
             | StoreError::UnknownDestination { .. }
             | StoreError::LaneHeld { .. }
             | StoreError::Refused { .. }
+            | StoreError::Postponed { .. }
+            | StoreError::StaleLink { .. }
             | StoreError::BadSetting { .. }
             | StoreError::CopiedFile { .. }
             | StoreError::ServerChanged
@@ -138,16 +137,18 @@ impl From<OperationError> for CommandError {
                 return Self::user(format!("--{message}"), "for example --headers '{\"tenant\": \"7\"}'");
             }
             OperationError::NoDeadLetters => {
-                "give IDs, a filter (--destination, --topic, --key, --type, --why, --error-code, --since, \
+                hint!(
+                    "give IDs, a filter (--destination, --topic, --key, --type, --why, --error-code, --since, \
                  --until) or --all"
+                )
             }
             OperationError::NoEvents | OperationError::ConflictingSelection => {
-                "give their seq, or --topic, --key, --type, --all or --hole"
+                hint!("give their seq, or --topic, --key, --type, --all or --hole")
             }
-            OperationError::UnknownDeadLetter(_) => "run `litepost dead list` to see the IDs",
-            OperationError::Unchanged => "run `litepost dead replay ID` to send it unchanged",
+            OperationError::UnknownDeadLetter(_) => hint!("run `litepost dead list` to see the IDs"),
+            OperationError::Unchanged => hint!("run `litepost dead replay ID` to send it unchanged"),
             OperationError::NotACopy => {
-                "if it was restored in place from a backup, or its newest events are missing, add --in-place"
+                hint!("if it was restored in place from a backup, or its newest events are missing, add --in-place")
             }
         };
         Self::user(message, hint)
@@ -156,7 +157,7 @@ impl From<OperationError> for CommandError {
 
 impl From<EnqueueError> for CommandError {
     fn from(error: EnqueueError) -> Self {
-        let (message, hint) = (error.to_string(), error.hint().to_owned());
+        let (message, hint) = (error.to_string(), error.hint());
         match error {
             EnqueueError::Io { .. }
             | EnqueueError::NotSynced { .. }

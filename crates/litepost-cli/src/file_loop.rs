@@ -5,6 +5,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use litepost_core::HintScope;
 use litepost_relay::stores::OutboxLocation;
 use litepost_store::StoreError;
 use serde_json::{Value, json};
@@ -181,7 +182,11 @@ impl FileResults {
     }
 
     /// Prints the command's result with `print`, unless an error says all, and then reports each failure.
-    pub(crate) fn finish(self, print: impl FnOnce(&Self) -> Result<(), CommandError>) -> Result<(), CommandError> {
+    pub(crate) fn finish(
+        self,
+        print: impl FnOnce(&Self) -> Result<(), CommandError>,
+        scope: &HintScope,
+    ) -> Result<(), CommandError> {
         let is_only_failure = self.files.len() == 1 && !self.is_complete() && !self.has_partial_work;
         if is_only_failure || self.is_all_skipped() {
             return self.into_result();
@@ -200,7 +205,7 @@ impl FileResults {
         for file in self.files.into_iter().filter(|file| file.state == FileState::Failed) {
             let Some(error) = file.error else { continue };
             is_unexpected |= error.exit_code() == CommandError::UNEXPECTED;
-            report::failure(&error.about(&file.location));
+            report::failure(&error.about(&file.location), scope);
         }
         let hint = self.hint;
         Err(if is_unexpected { CommandError::unexpected(summary, hint) } else { CommandError::user(summary, hint) })

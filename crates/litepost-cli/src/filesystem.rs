@@ -176,6 +176,9 @@ mod tests {
         let CommandError::User { message, hint } = refusal(Path::new("/srv/shop.db"), &found) else {
             panic!("a user's error")
         };
-        assert!(message.contains("nfs4 (mounted at /srv)") && hint.contains("--any-file-system"));
+        assert!(
+            message.contains("nfs4 (mounted at /srv)")
+                && hint.render(&litepost_core::HintScope::default()).contains("--any-file-system")
+        );
     }
 }

@@ -2,7 +2,6 @@
 //!
 //! Called once by `main`. `RUST_LOG` (tracing's own filter) goes before `LOG_LEVEL` (one word for all).
 
-mod commands;
 mod escaped;
 mod json;
 
@@ -10,7 +9,6 @@ use std::io::IsTerminal as _;
 
 use litepost_relay::relay::OUTBOX_SPAN;
 use tracing_subscriber::EnvFilter;
-use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
 /// Starts logging at `default` unless the environment says otherwise.
@@ -22,14 +20,7 @@ pub(crate) fn start(default: &str) {
     let builder = tracing_subscriber::fmt().with_env_filter(filter).log_internal_errors(false);
     // A program that embeds this binary's code may have set its own.
     let _ = if std::io::stderr().is_terminal() {
-        builder
-            .with_writer(std::io::stderr)
-            .fmt_fields(escaped::EscapedFields)
-            .with_target(false)
-            .map_event_format(commands::FileScopedFormat)
-            .finish()
-            .with(commands::FileNameLayer)
-            .try_init()
+        builder.with_writer(std::io::stderr).fmt_fields(escaped::EscapedFields).with_target(false).finish().try_init()
     } else {
         builder
             .with_writer(|| escaped::EscapedStderr)
@@ -37,9 +28,7 @@ pub(crate) fn start(default: &str) {
             .flatten_event(true)
             .with_ansi(false)
             .map_event_format(json::DatabaseFieldFormat)
-            .map_event_format(commands::FileScopedFormat)
             .finish()
-            .with(commands::FileNameLayer)
             .try_init()
     };
     if let Some(complaint) = complaint {

@@ -69,20 +69,18 @@ fn run() -> ExitCode {
     litepost_postgres::name_other_outboxes();
     let parser = help::command();
     let repeated_options = RepeatedOptions::find(&parser);
-    let parsed = parser.try_get_matches().inspect(|matches| {
-        hints::remember_arguments(matches, help::command);
-        repeated_options.warn(matches);
-    });
-    let cli = match parsed.and_then(|matches| Cli::from_arg_matches(&matches)) {
-        Ok(cli) => cli,
-        Err(error) => return usage(&error),
-    };
+    let parsed = parser.try_get_matches().inspect(|matches| repeated_options.warn(matches));
+    let (cli, mut scope) =
+        match parsed.and_then(|matches| Ok((Cli::from_arg_matches(&matches)?, hints::scope_of(&matches)))) {
+            Ok(parsed) => parsed,
+            Err(error) => return usage(&error),
+        };
     logging::start(cli.command.log_level());
     // What was open is not used again after a panic: the process ends, with the exit code of whatever is unexpected.
-    match std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| cli::run(cli))) {
+    match std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| cli::run(cli, &mut scope))) {
         Ok(Ok(())) => ExitCode::SUCCESS,
         Ok(Err(failure)) => {
-            report::failure(&failure);
+            report::failure(&failure, &scope);
             ExitCode::from(failure.exit_code())
         }
         Err(_) => {

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use litepost_core::hint;
 use litepost_relay::config::OnCopy;
 use litepost_relay::config::{Config, ConfigProblem, OutboxFile};
 use litepost_store::lanes::StartPosition;
@@ -95,8 +96,8 @@ impl OlderEventTotals {
             );
         }
         ConfigProblem::warning(key, format!("{destination} is a new destination and will receive {events}")).hint(
-            "do nothing if it should get them; otherwise set start = \"now\" or run `litepost rename OLD NEW` before a \
-             relay reads this configuration",
+            hint!("do nothing if it should get them; otherwise set start = \"now\" or run `litepost rename OLD NEW` before a \
+             relay reads this configuration"),
         )
     }
 }

@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use clap::Args;
+use litepost_core::HintScope;
 use litepost_relay::stores::OutboxLocation;
 use litepost_store::StoreError;
 use litepost_store::dead::DeadFilter;
@@ -87,8 +88,9 @@ impl AuditArgs {
         taking: HandoverArgs,
         operation: &Operation,
         each: impl FnMut(OperationOutcome),
+        scope: &HintScope,
     ) -> Result<(), CommandError> {
-        self.run_selected(location, taking, operation, &DeadFilter::default(), each).map(drop)
+        self.run_selected(location, taking, operation, &DeadFilter::default(), each, scope).map(drop)
     }
 
     /// The same with [`Operator::run_selected`].
@@ -99,8 +101,9 @@ impl AuditArgs {
         operation: &Operation,
         selection: &DeadFilter,
         each: impl FnMut(OperationOutcome),
+        scope: &HintScope,
     ) -> Result<usize, CommandError> {
-        self.prepare(location, taking, operation)?
+        self.prepare(location, taking, operation, scope)?
             .run_selected(operation, selection, each)
             .map_err(|error| failure(error, location))
     }
@@ -113,8 +116,9 @@ impl AuditArgs {
         operation: &Operation,
         selection: &DeadFilter,
         each: impl FnMut(OperationOutcome),
+        scope: &HintScope,
     ) -> Result<usize, CommandError> {
-        self.prepare(location, taking, operation)?
+        self.prepare(location, taking, operation, scope)?
             .with_filters(configured.as_ref().map_or_default(crate::commands::locate::routing))
             .run_selected(operation, selection, each)
             .map_err(|error| failure(error, location))
@@ -127,8 +131,9 @@ impl AuditArgs {
         taking: HandoverArgs,
         operation: &Operation,
         each: impl FnMut(OperationOutcome),
+        scope: &HintScope,
     ) -> Result<(), NotDone> {
-        self.prepare(location, taking, operation)?.run(operation, each).map_err(|error| match error {
+        self.prepare(location, taking, operation, scope)?.run(operation, each).map_err(|error| match error {
             OperationError::Store(StoreError::Refused { .. }) => NotDone::Skipped(error.into()),
             _ => NotDone::Failed(failure(error, location)),
         })
@@ -139,12 +144,13 @@ impl AuditArgs {
         location: &OutboxLocation,
         taking: HandoverArgs,
         operation: &Operation,
+        scope: &HintScope,
     ) -> Result<Operator, CommandError> {
         if matches!(operation, Operation::Skip { .. } | Operation::FastForward { .. }) {
             store::sequence_events(location)?;
         }
         if !matches!(operation, Operation::Adopt { .. } | Operation::FastForward { .. }) {
-            crate::copies::warn_if_copy(location);
+            crate::copies::warn_if_copy(location, scope);
         }
         self.open(location, taking)
     }

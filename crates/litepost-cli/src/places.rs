@@ -9,6 +9,7 @@ mod settings;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use litepost_core::HintScope;
 use litepost_relay::config::{AppOutbox, Config, LoadPurpose, VariableSources};
 use litepost_relay::stores::OutboxLocation;
 
@@ -35,7 +36,7 @@ impl OutboxArgs {
     }
 
     /// What was named; without arguments the configuration in the working folder. No outbox is opened.
-    pub(crate) fn source(&self, purpose: LoadPurpose) -> Result<OutboxSource, CommandError> {
+    pub(crate) fn source(&self, purpose: LoadPurpose, scope: &mut HintScope) -> Result<OutboxSource, CommandError> {
         if self.config.is_some() && (self.database.is_some() || self.db_dir.is_some()) {
             return Err(CommandError::user(
                 "--config cannot be used with --database or --db-dir",
@@ -54,53 +55,66 @@ impl OutboxArgs {
         match &self.database {
             Some(OutboxLocation::File(folder)) if folder.is_dir() => Ok(OutboxSource::Folder(folder.clone())),
             Some(database) => Ok(OutboxSource::Database(database.clone())),
-            None => Ok(OutboxSource::Config(Box::new(config(self.config.as_deref(), purpose)?))),
+            None => Ok(OutboxSource::Config(Box::new(config(self.config.as_deref(), purpose, scope)?))),
         }
     }
 
     /// Lists the outboxes, for a command that itself reports the files that cannot be read.
-    pub(crate) fn load(&self, purpose: LoadPurpose) -> Result<OutboxSelection, CommandError> {
-        OutboxSelection::list(self.source(purpose)?)
+    pub(crate) fn load(&self, purpose: LoadPurpose, scope: &mut HintScope) -> Result<OutboxSelection, CommandError> {
+        let source = self.source(purpose, scope)?;
+        scope.has_several_outboxes |= matches!(source, OutboxSource::Folder(_));
+        OutboxSelection::list(source)
     }
 
     /// As [`OutboxArgs::load`], for the commands of sqloutbox that know `--db-dir`: beside a configuration a folder is not looked at,
     /// which is told. A file is refused: it is what somebody means.
-    pub(crate) fn load_as_sqloutbox(&self, purpose: LoadPurpose) -> Result<OutboxSelection, CommandError> {
+    pub(crate) fn load_as_sqloutbox(
+        &self,
+        purpose: LoadPurpose,
+        scope: &mut HintScope,
+    ) -> Result<OutboxSelection, CommandError> {
         match (&self.config, self.directory_or_file()) {
             (Some(config), Some(folder)) if !folder.is_file() => {
                 report::say(&format!("note: {} is ignored because --config is given", folder.display()));
-                Self { config: Some(config.clone()), ..Self::default() }.load(purpose)
+                Self { config: Some(config.clone()), ..Self::default() }.load(purpose, scope)
             }
-            _ => self.load(purpose),
+            _ => self.load(purpose, scope),
         }
     }
 
     /// Lists the outboxes, and warns of each file that is left out because it cannot be used.
-    pub(crate) fn load_usable(&self, purpose: LoadPurpose) -> Result<OutboxSelection, CommandError> {
-        let mut selection = self.load(purpose)?;
-        selection.skip_unusable();
+    pub(crate) fn load_usable(
+        &self,
+        purpose: LoadPurpose,
+        scope: &mut HintScope,
+    ) -> Result<OutboxSelection, CommandError> {
+        let mut selection = self.load(purpose, scope)?;
+        selection.skip_unusable(scope);
         Ok(selection)
     }
 
     /// As [`OutboxArgs::load_usable`], for a command that changes delivery. A file that a flag selects gets its
     /// settings from the default configuration, if that serves it.
-    pub(crate) fn load_with_settings(&self, doppler_wait: DopplerWait) -> Result<OutboxSelection, CommandError> {
-        let mut selection = self.load_usable(LoadPurpose::Look)?;
+    pub(crate) fn load_with_settings(
+        &self,
+        doppler_wait: DopplerWait,
+        scope: &mut HintScope,
+    ) -> Result<OutboxSelection, CommandError> {
+        let mut selection = self.load_usable(LoadPurpose::Look, scope)?;
         selection.find_settings(None, doppler_wait);
+        selection.settings().into_iter().for_each(|config| hints::add_tables(scope, config));
         Ok(selection)
     }
 
     /// As [`OutboxArgs::load_with_settings`], for `--lost`, which also accepts `--database` beside `--config`.
-    pub(crate) fn load_for_loss(&self) -> Result<OutboxSelection, CommandError> {
+    pub(crate) fn load_for_loss(&self, scope: &mut HintScope) -> Result<OutboxSelection, CommandError> {
         if self.database.is_none() {
-            return self.load_with_settings(DopplerWait::Full);
+            return self.load_with_settings(DopplerWait::Full, scope);
         }
 
-        let mut selection = Self { config: None, ..self.clone() }.load_usable(LoadPurpose::Look)?;
+        let mut selection = Self { config: None, ..self.clone() }.load_usable(LoadPurpose::Look, scope)?;
         selection.find_settings(self.config.as_deref(), DopplerWait::Full);
-        if selection.settings().is_some_and(can_have_several_outboxes) {
-            hints::remember_several_outboxes();
-        }
+        selection.settings().into_iter().for_each(|config| add_to_scope(config, scope));
         Ok(selection)
     }
 }
@@ -118,11 +132,13 @@ pub(crate) fn may_hold_password(value: &std::ffi::OsStr) -> bool {
 }
 
 /// Loads a configuration; without a name the one in the working folder.
-pub(crate) fn config(named: Option<&Path>, purpose: LoadPurpose) -> Result<Config, CommandError> {
+pub(crate) fn config(
+    named: Option<&Path>,
+    purpose: LoadPurpose,
+    scope: &mut HintScope,
+) -> Result<Config, CommandError> {
     let config = read_config(named, purpose, DopplerWait::Full)?;
-    if can_have_several_outboxes(&config) {
-        hints::remember_several_outboxes();
-    }
+    add_to_scope(&config, scope);
     Ok(config)
 }
 
@@ -145,12 +161,11 @@ pub(crate) fn read_config(
     };
 
     let variables = VariableSources::from_process().with_doppler_timeout(doppler_wait.timeout());
-    let config = Config::load_with(&path, variables, purpose)?;
-    hints::remember_tables(&config);
-    Ok(config)
+    Ok(Config::load_with(&path, variables, purpose)?)
 }
 
-fn can_have_several_outboxes(config: &Config) -> bool {
-    config.apps.len() > 1
-        || config.apps.iter().any(|app| app.is_pattern() || matches!(app.outbox, AppOutbox::Folder(_)))
+fn add_to_scope(config: &Config, scope: &mut HintScope) {
+    hints::add_tables(scope, config);
+    scope.has_several_outboxes |= config.apps.len() > 1
+        || config.apps.iter().any(|app| app.is_pattern() || matches!(app.outbox, AppOutbox::Folder(_)));
 }

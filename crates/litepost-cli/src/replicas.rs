@@ -4,6 +4,7 @@ use std::path::Path;
 
 use litepost::connection::{self, AccessMode};
 use litepost::incarnation::{self, CopyStatus};
+use litepost_core::{Hint, hint};
 use litepost_relay::replica::{self, ReplicaProgress};
 use litepost_relay::stores::OutboxLocation;
 use litepost_store::status::DestinationCondition;
@@ -11,11 +12,15 @@ use litepost_store::status::DestinationCondition;
 use crate::failure::CommandError;
 use crate::output::{self, BufferedStdout, harmless};
 use crate::status_rows::{StatusRow, sources};
-use crate::{hints, store};
+use crate::store;
 
 /// What to do about one of many sources that is a copy of another file.
-pub(crate) const ADOPT_SOURCE_HINT: &str = "run `litepost adopt`; the file's rows then replace any that the target has under its source name, \
-                                       so a clone needs a name of its own";
+pub(crate) fn adopt_source_hint() -> Hint {
+    hint!(
+        "run `litepost adopt`; the file's rows then replace any that the target has under its source name, \
+                                       so a clone needs a name of its own"
+    )
+}
 
 /// Whether a file is a copy that has not been adopted.
 pub(crate) fn is_copy(file: &Path) -> bool {
@@ -54,15 +59,13 @@ pub(crate) fn warn_of_lifted_fence(name: &str) {
 }
 
 /// What to do about a replica that is not running.
-pub(crate) fn restart_or_remove_hint(database: &Path, name: &str) -> String {
-    format!("start it again, or end it with {}", remove_command(database, name))
+pub(crate) fn restart_or_remove_hint(database: &Path, name: &str) -> Hint {
+    hint!("start it again, or end it with {}", remove_command(database, name))
 }
 
-/// The command that removes a replica, in backticks.
-fn remove_command(database: &Path, name: &str) -> String {
-    let database = hints::quoted(&database.display().to_string());
-    let name = hints::quoted(name);
-    harmless(&format!("`litepost replicate {database} --name {name} --remove`"))
+/// The command that removes a replica.
+fn remove_command(database: &Path, name: &str) -> Hint {
+    hint!("`litepost replicate {} --name {name} --remove`", database.display())
 }
 
 /// The first few of `names`, and how many more there are.

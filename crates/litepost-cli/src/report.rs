@@ -5,6 +5,7 @@
 use std::fmt::Write as _;
 use std::io::{IsTerminal as _, Write as _};
 
+use litepost_core::HintScope;
 use litepost_relay::config::{ConfigError, ConfigProblem, ConfigSource, Severity};
 use litepost_relay::sinks::terminal::escape;
 use miette::{GraphicalReportHandler, GraphicalTheme, LabeledSpan, NamedSource};
@@ -12,40 +13,42 @@ use miette::{GraphicalReportHandler, GraphicalTheme, LabeledSpan, NamedSource};
 use crate::failure::CommandError;
 
 /// Shows a failure.
-pub(crate) fn failure(failure: &CommandError) {
+pub(crate) fn failure(failure: &CommandError, scope: &HintScope) {
     match failure {
         CommandError::Finding | CommandError::BrokenPipe => {}
-        CommandError::User { message, hint } | CommandError::Unexpected { message, hint } => error(message, hint),
+        CommandError::User { message, hint } | CommandError::Unexpected { message, hint } => {
+            error(message, &hint.render(scope))
+        }
         CommandError::Config(config) | CommandError::Deployment(config) => match &**config {
             ConfigError::Invalid { source_file, problems } => {
-                findings(source_file, problems);
+                findings(source_file, problems, scope);
                 let count = problems.iter().filter(|problem| problem.severity == Severity::Error).count();
                 let noun = if count == 1 { "error" } else { "errors" };
                 say(&format!("{count} {noun} in {}", source_file.name()));
             }
-            other => error(&other.to_string(), &other.hint().unwrap_or_default()),
+            other => error(&other.to_string(), &other.hint().unwrap_or_default().render(scope)),
         },
     }
 }
 
 /// Shows one error without a place.
 pub(crate) fn error(message: &str, hint: &str) {
-    say(&plain("error", message, Some(&crate::hints::complete(hint))));
+    say(&plain("error", message, Some(hint)));
 }
 
 /// Shows one warning without a place.
 pub(crate) fn warning(message: &str, hint: &str) {
-    say(&plain("warning", message, Some(&crate::hints::complete(hint))));
+    say(&plain("warning", message, Some(hint)));
 }
 
 /// Shows findings of a configuration, each with its line.
-pub(crate) fn findings(source: &ConfigSource, problems: &[ConfigProblem]) {
+pub(crate) fn findings(source: &ConfigSource, problems: &[ConfigProblem], scope: &HintScope) {
     let file = NamedSource::new(source.name(), source.shown());
     for problem in problems {
         // Colours would be escaped too, so only a finding that needs no escapes gets them.
-        let text = render(source, &file, problem, false);
+        let text = render(source, &file, problem, false, scope);
         if std::io::stderr().is_terminal() && escape(&text) == text {
-            write_line(&render(source, &file, problem, true));
+            write_line(&render(source, &file, problem, true, scope));
         } else {
             say(&text);
         }
@@ -91,28 +94,35 @@ fn longest_line(source: &ConfigSource, span: &std::ops::Range<usize>) -> usize {
 }
 
 /// A finding as text.
-fn render(source: &ConfigSource, file: &NamedSource<String>, problem: &ConfigProblem, colours: bool) -> String {
+fn render(
+    source: &ConfigSource,
+    file: &NamedSource<String>,
+    problem: &ConfigProblem,
+    colours: bool,
+    scope: &HintScope,
+) -> String {
+    let hint = problem.hint.as_ref().map(|hint| hint.render(scope));
     let word = match problem.severity {
         Severity::Error => "error",
         Severity::Warning => "warning",
     };
     let Some(span) = &problem.span else {
         let message = format!("{}: {}", source.name(), problem.message);
-        return format!("{}\n", plain(word, &message, problem.hint.as_deref()));
+        return format!("{}\n", plain(word, &message, hint.as_deref()));
     };
     if longest_line(source, span) > LINE_BYTES_MAX {
-        return format!("{}\n", litepost_relay::config::one_line(source, problem));
+        return format!("{}\n", litepost_relay::config::one_line(source, problem, scope));
     }
     let diagnostic = ConfigDiagnostic { problem, span: span.clone(), file };
     let mut text = String::new();
     let handler =
         GraphicalReportHandler::new_themed(theme(colours)).with_width(100).with_wrap_lines(false).with_links(false);
     if handler.render_report(&mut text, &diagnostic).is_err() {
-        return format!("{}\n", litepost_relay::config::one_line(source, problem));
+        return format!("{}\n", litepost_relay::config::one_line(source, problem, scope));
     }
     let mut text =
         text.trim_start_matches('\n').replacen("  error ", "error: ", 1).replacen("  warning ", "warning: ", 1);
-    if let Some(hint) = &problem.hint {
+    if let Some(hint) = hint {
         let _ = writeln!(text, "  hint: {hint}");
     }
     text

@@ -3,9 +3,9 @@
 //! The tables of a `db_dir` belong to one application, so they share their keys.
 
 use clap::Args;
+use litepost_core::{Argument, Hint, hint, quoted};
 
 use crate::failure::CommandError;
-use crate::hints::quoted;
 use crate::operation_args::AuditArgs;
 use crate::places::SelectedOutbox;
 use crate::replicas::abbreviate_list;
@@ -18,8 +18,8 @@ pub(crate) struct AllFilesArgs {
 }
 
 impl AllFilesArgs {
-    pub(crate) fn to_flag(self) -> Option<String> {
-        self.all_files.then(|| "--all-files".to_owned())
+    pub(crate) fn to_flag(self) -> Option<Argument> {
+        self.all_files.then(|| Argument::word("--all-files"))
     }
 
     /// The names of the files in which `key` matches, if there are several and the user has not asked for all.
@@ -48,18 +48,18 @@ pub(crate) struct AmbiguousKey {
 }
 
 impl AmbiguousKey {
-    /// The refusal of `command`, which is the command line without `litepost`, its outboxes and `audit`.
-    pub(crate) fn into_error(self, command: &str, audit: &AuditArgs) -> CommandError {
+    /// The refusal of the command `name`. Its `arguments` lack its outboxes and `audit`.
+    pub(crate) fn into_error(self, name: &str, mut arguments: Vec<Argument>, audit: &AuditArgs) -> CommandError {
         let Self { key, files } = self;
-        let audit_flags = [("reason", &audit.reason), ("actor", &audit.actor)]
-            .into_iter()
-            .filter_map(|(name, value)| Some(format!("--{name}={}", quoted(value.as_ref()?))))
-            .chain(audit.dry_run.then(|| "--dry-run".to_owned()));
-        let command = std::iter::once(format!("litepost {command}")).chain(audit_flags).collect::<Vec<_>>().join(" ");
+        let audit_values = [("--reason", &audit.reason), ("--actor", &audit.actor)].into_iter();
+        arguments.extend(audit_values.filter_map(|(flag, value)| Some(Argument::Joined(flag.into(), value.clone()?))));
+        arguments.extend(audit.dry_run.then(|| Argument::word("--dry-run")));
+        let command_with = |last| Hint::default().then_command(name, arguments.iter().cloned().chain([last]));
 
+        let for_one = command_with(Argument::Joined("--database".into(), files[0].clone()));
         CommandError::user(
             format!("the key {} matches in {} files: {}", quoted(&key), files.len(), abbreviate_list(&files)),
-            format!("name one, as in `{command} --database={}`, or run `{command} --all-files`", quoted(&files[0])),
+            hint!("name one, as in {for_one}, or run {}", command_with(Argument::word("--all-files"))),
         )
     }
 }

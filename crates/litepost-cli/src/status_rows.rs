@@ -7,7 +7,7 @@ pub(crate) mod findings;
 pub(crate) mod sources;
 
 use litepost_core::pipeline::OperatorDecisions;
-use litepost_core::{LaneAssignment, Millis};
+use litepost_core::{HintScope, LaneAssignment, Millis};
 use litepost_relay::config::OutboxFile;
 use litepost_relay::replica::{self, ReplicaProgress, ReplicaSummary};
 use litepost_relay::stores::OutboxLocation;
@@ -23,7 +23,7 @@ use self::sources::SourceRow;
 use crate::failure::CommandError;
 use crate::places::OutboxSelection;
 use crate::store::ReadOnlyStore;
-use crate::{clock, hints, store};
+use crate::{clock, store};
 
 /// One destination, all its outbox files together.
 #[derive(Debug, Default, Serialize)]
@@ -51,7 +51,7 @@ pub(crate) struct StatusRow {
     pub(crate) assessed: Vec<HealthProblem>,
     /// The same in words, with those of the configuration. Set by [`StatusRow::describe`].
     #[serde(rename = "problems")]
-    pub(crate) findings: Vec<HealthFinding>,
+    pub(crate) findings: Vec<HealthFinding<String>>,
     pub(crate) error: Option<String>,
     /// When an unavailable destination is tried next, in milliseconds since the Unix epoch.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -149,8 +149,8 @@ impl StatusRow {
         }
     }
 
-    pub(crate) fn describe(&mut self) {
-        self.findings = findings::describe_row(self);
+    pub(crate) fn describe(&mut self, scope: &HintScope) {
+        self.findings = findings::describe_row(self, scope);
     }
 }
 
@@ -171,7 +171,7 @@ pub(crate) struct UnservedOutbox {
     pub(crate) database: String,
     pub(crate) events: i64,
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub(crate) problems: Vec<HealthFinding>,
+    pub(crate) problems: Vec<HealthFinding<String>>,
 }
 
 /// What one outbox file says about a destination.
@@ -220,18 +220,21 @@ impl FileState {
 
 /// Reads the status of every outbox of `place`.
 #[cfg(feature = "top")]
-pub(crate) fn read_all(place: &OutboxSelection) -> Result<Vec<StatusRow>, CommandError> {
-    let (rows, failures) = read_available(place);
+pub(crate) fn read_all(place: &OutboxSelection, scope: &HintScope) -> Result<Vec<StatusRow>, CommandError> {
+    let (rows, failures) = read_available(place, scope);
     failures.into_iter().next().map_or(Ok(rows), |(_, failure)| Err(failure))
 }
 
 /// The destinations of the outbox files that can be read, and why the others cannot.
-pub(crate) fn read_available(place: &OutboxSelection) -> (Vec<StatusRow>, Vec<(OutboxLocation, CommandError)>) {
+pub(crate) fn read_available(
+    place: &OutboxSelection,
+    scope: &HintScope,
+) -> (Vec<StatusRow>, Vec<(OutboxLocation, CommandError)>) {
     let mut survey = StatusCollector::new(place);
     for outbox in place.each_outbox() {
-        survey.add(&ReadOnlyStore::new(outbox.location.clone()), outbox.configured.as_ref());
+        survey.add(&ReadOnlyStore::new(outbox.location.clone()), outbox.configured.as_ref(), scope);
     }
-    survey.describe();
+    survey.describe(scope);
     (survey.rows, survey.failures)
 }
 
@@ -252,10 +255,10 @@ impl StatusCollector {
     }
 
     /// False if the file cannot be read.
-    pub(crate) fn add(&mut self, file: &ReadOnlyStore, outbox: Option<&OutboxFile>) -> bool {
+    pub(crate) fn add(&mut self, file: &ReadOnlyStore, outbox: Option<&OutboxFile>, scope: &HintScope) -> bool {
         let read = match outbox {
-            Some(outbox) => configured(file, outbox, self.freshness_ms, &mut self.rows),
-            None => self.add_bare(file),
+            Some(outbox) => configured(file, outbox, self.freshness_ms, &mut self.rows, scope),
+            None => self.add_bare(file, scope),
         };
         let failure = read.and(self.add_replicas(file)).err();
         let is_read = failure.is_none();
@@ -264,13 +267,13 @@ impl StatusCollector {
     }
 
     /// To be called after the last file.
-    pub(crate) fn describe(&mut self) {
+    pub(crate) fn describe(&mut self, scope: &HintScope) {
         for row in &mut self.rows {
             if row.sources.iter().all(|source| source.name.is_none()) {
                 row.sources.clear();
             }
             row.explain_unopened_files();
-            row.describe();
+            row.describe(scope);
         }
     }
 
@@ -300,7 +303,7 @@ impl StatusCollector {
         Ok(())
     }
 
-    fn add_bare(&mut self, file: &ReadOnlyStore) -> Result<(), CommandError> {
+    fn add_bare(&mut self, file: &ReadOnlyStore, scope: &HintScope) -> Result<(), CommandError> {
         let old = old_queue(file)?;
         for (namespace, waiting) in &old.namespaces {
             let row = row(&mut self.rows, "sqloutbox", namespace, None);
@@ -314,13 +317,14 @@ impl StatusCollector {
         }
         let status = status_of(file)?;
         for found in &status.destinations {
-            add(&mut self.rows, file, &status, found, None, DEFAULT_FRESHNESS_MS)?;
+            add(&mut self.rows, file, &status, found, None, DEFAULT_FRESHNESS_MS, scope)?;
         }
         if status.destinations.is_empty() && status.growth.log_rows > 0 {
             let reached =
                 file.read(|snapshot| snapshot.stored().reached_limit()).map_err(|error| file.failure(error))?;
-            let problems =
-                Vec::from_iter(reached.map(|limit| HealthFinding::of(&HealthProblem::OutboxFull(limit), "")));
+            let problems = Vec::from_iter(
+                reached.map(|limit| HealthFinding::of(&HealthProblem::OutboxFull(limit), "").render(scope)),
+            );
             self.unserved.push(UnservedOutbox {
                 database: file.location.to_string(),
                 events: status.growth.log_rows,
@@ -360,6 +364,7 @@ fn configured(
     outbox: &OutboxFile,
     freshness_ms: i64,
     rows: &mut Vec<StatusRow>,
+    scope: &HintScope,
 ) -> Result<(), CommandError> {
     // A file of a db_dir is made by its first event.
     if outbox.table.is_some() && !outbox.location.exists() {
@@ -398,12 +403,12 @@ fn configured(
             let change = file.read(|snapshot| unapplied_change(snapshot, &found, &policy.split()));
             found.problems.extend(change.map_err(|error| file.failure(error))?);
         }
-        let row = add(rows, file, &status, &found, Some(true), policy.freshness_ms.unwrap_or(freshness_ms))?;
+        let row = add(rows, file, &status, &found, Some(true), policy.freshness_ms.unwrap_or(freshness_ms), scope)?;
         row.too_many_dead |= policy.max_dead.is_some_and(|most| found.dead > most);
     }
     for found in &status.destinations {
         if outbox.routes.iter().all(|(destination, _)| *destination.name != *found.destination) {
-            add(rows, file, &status, found, Some(false), freshness_ms)?;
+            add(rows, file, &status, found, Some(false), freshness_ms, scope)?;
         }
     }
     Ok(())
@@ -448,6 +453,7 @@ fn add<'a>(
     found: &DestinationStatus,
     configured: Option<bool>,
     freshness_ms: i64,
+    scope: &HintScope,
 ) -> Result<&'a mut StatusRow, CommandError> {
     let location = &store.location;
     let blocked_counts = if found.blocked_keys > 0 {
@@ -483,7 +489,7 @@ fn add<'a>(
     row.paused.extend(file.pauses.iter().filter(|pause| pause.destination == found.destination).cloned());
     if BreakerState::of(&found.state) > BreakerState::of(&row.state) {
         row.state.clone_from(&found.state);
-        row.error = found.error.as_ref().map(|error| hints::complete(&hints::for_outbox(error, &location.to_string())));
+        row.error = found.error.as_ref().map(|error| error.render(&scope.about(location)));
     }
     row.outboxes.push(OutboxRow {
         location: location.clone(),
@@ -508,7 +514,7 @@ fn add<'a>(
 }
 
 /// Finds the oldest hold in each file that is listed. This can scan the log, so [`read_all`] leaves it out.
-pub(crate) fn find_holds(rows: &mut [StatusRow]) -> Result<(), CommandError> {
+pub(crate) fn find_holds(rows: &mut [StatusRow], scope: &HintScope) -> Result<(), CommandError> {
     for row in rows {
         let name = row.full_name();
         let held_files = row.outboxes.iter_mut().filter(|outbox| outbox.status.problem("held").is_some());
@@ -529,7 +535,7 @@ pub(crate) fn find_holds(rows: &mut [StatusRow]) -> Result<(), CommandError> {
                     oldest.rows.into_iter().find(is_topic).map(|first| (outbox.database.clone(), first));
             }
         }
-        row.describe();
+        row.describe(scope);
     }
     Ok(())
 }

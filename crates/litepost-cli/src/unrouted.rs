@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use litepost_core::Millis;
+use litepost_core::{Hint, Millis, hint};
 use litepost_store::aside::{self, AsideSummary, UnroutedTopic};
 use litepost_store::lanes::DestinationFilter;
 use litepost_store::routing::FilterChange;
@@ -25,7 +25,7 @@ pub(crate) struct FileAsideSummary {
     pub(crate) summary: AsideSummary,
     /// See [`describe_unrouted`].
     #[serde(skip)]
-    pub(crate) unrouted: Vec<(String, &'static str)>,
+    pub(crate) unrouted: Vec<(Hint, Hint)>,
 }
 
 /// Summarises the file's events that are set aside, unrouted or cancelled. `None` if it has none, or has no outbox
@@ -52,7 +52,7 @@ pub(crate) fn describe_unrouted(
     snapshot: &dyn Snapshot,
     summary: &AsideSummary,
     configured_filters: &[DestinationFilter],
-) -> Result<Vec<(String, &'static str)>, StoreError> {
+) -> Result<Vec<(Hint, Hint)>, StoreError> {
     if summary.unrouted.is_empty() {
         return Ok(Vec::new());
     }
@@ -72,8 +72,12 @@ pub(crate) fn describe_unrouted(
         .partition(|unrouted| upcoming_topic_filters.iter().any(|topics| topics.matches(&unrouted.topic)));
 
     let next_steps = [
-        "the configuration has these topics, but the change is not applied yet; resolve any problem of their destination, and start the relay or run `litepost reload`",
-        "add the topics to a destination to deliver them (a SQL destination takes only statements unless it sets events_table, and none gets events from before its start), or set retain_unrouted = \"0s\" to drop them",
+        hint!(
+            "the configuration has these topics, but the change is not applied yet; resolve any problem of their destination, and start the relay or run `litepost reload`"
+        ),
+        hint!(
+            "add the topics to a destination to deliver them (a SQL destination takes only statements unless it sets events_table, and none gets events from before its start), or set retain_unrouted = \"0s\" to drop them"
+        ),
     ];
 
     let bytes_by_topic = snapshot.unrouted_bytes()?;
@@ -83,12 +87,12 @@ pub(crate) fn describe_unrouted(
 }
 
 /// One sentence with the number of unrouted events, their topics, their size, and how long they are kept.
-fn describe_topics(unrouted: &[&UnroutedTopic], bytes_by_topic: &BTreeMap<String, i64>) -> String {
+fn describe_topics(unrouted: &[&UnroutedTopic], bytes_by_topic: &BTreeMap<String, i64>) -> Hint {
     let listed_topics = unrouted.iter().take(MAX_LISTED_TOPICS);
-    let mut topics: Vec<String> =
-        listed_topics.map(|topic| format!("{} ({})", output::harmless(&topic.topic), topic.events)).collect();
+    let mut topics: Vec<Hint> =
+        listed_topics.map(|topic| hint!("{} ({})", output::harmless(&topic.topic), topic.events)).collect();
     if unrouted.len() > MAX_LISTED_TOPICS {
-        topics.push(format!("and {} more, which `litepost status --json` lists", unrouted.len() - MAX_LISTED_TOPICS));
+        topics.push(hint!("and {} more, which `litepost status --json` lists", unrouted.len() - MAX_LISTED_TOPICS));
     }
 
     let retention_clause = match unrouted.iter().filter_map(|topic| topic.expires_at).min() {
@@ -100,9 +104,9 @@ fn describe_topics(unrouted: &[&UnroutedTopic], bytes_by_topic: &BTreeMap<String
 
     let event_count: i64 = unrouted.iter().map(|topic| topic.events).sum();
     let size = output::size(unrouted.iter().filter_map(|topic| bytes_by_topic.get(&topic.topic)).sum::<i64>());
-    format!(
+    hint!(
         "no destination takes {}: {}; {size} in all, and {retention_clause}",
         output::count(event_count, "event"),
-        topics.join(", ")
+        Hint::join(topics, ", ")
     )
 }

@@ -9,6 +9,7 @@ pub mod change;
 mod event;
 mod filter;
 mod headers;
+mod hint;
 mod inline;
 mod job;
 mod lanes;
@@ -27,17 +28,18 @@ pub use filter::{
     is_internal_topic, is_statement,
 };
 pub use headers::{header_text, headers};
+pub use hint::{Argument, DbDirTest, Hint, HintPiece, HintScope, HintSpan, OutboxFlag, quoted};
 pub use inline::InlineStr;
 #[doc(hidden)]
-pub use job::{JobOptions, split_attempt_limit};
+pub use job::JobOptions;
 pub use lanes::{Lane, LaneAssignment, Ordering, OrderingGroup, OrderingGroupKind, fnv1a, key_hash, line_hash};
-pub use outcome::{DeadReason, MESSAGE_CHARS_MAX, Outcome, Rejection, RetryHint, Unavailable, UnavailableKind};
-#[doc(hidden)]
-pub use outcome::{TRACEBACK_MARK, split_traceback};
+pub use litepost_macros::hint;
+pub use outcome::{
+    DeadReason, EventError, MESSAGE_CHARS_MAX, Outcome, Rejection, RetryHint, Unavailable, UnavailableKind,
+};
 pub use pipeline::{Pipeline, PipelineConfig};
 pub use ranges::SeqRanges;
 pub use retry::{BreakerPolicy, RetryPolicy};
 pub use statement::{BindValue, Statement, StatementError};
-#[doc(hidden)]
-pub use stop::{DeliveryStop, StopReason};
+pub use stop::StopReason;
 pub use units::{ClockReading, Millis, Seq};

@@ -9,7 +9,7 @@ use litepost_core::LaneAssignment;
 use litepost_store::lanes::HolderInfo;
 use litepost_store::lease::cannot_start;
 use litepost_store::routing::{ConfiguredDestination, LanePosition, has_other_filter};
-use litepost_store::{StoreError, StoredState};
+use litepost_store::{LaneError, StoreError, StoredState};
 
 use crate::destination::{DestinationConfig, configured_assignment_of};
 use crate::lane::HandlerStarts;
@@ -54,7 +54,7 @@ pub(crate) struct AssignmentTracker {
     was_postponed: bool,
     phase: AssignmentPhase,
     /// Why the last change was refused.
-    refusal: Option<String>,
+    refusal: Option<LaneError>,
 }
 
 impl AssignmentTracker {
@@ -111,12 +111,12 @@ impl AssignmentTracker {
     }
 
     /// Notes that the store has refused the change. Returns whether the error differs from the last one.
-    pub(crate) fn mark_refused(&mut self, error: &str) -> bool {
+    pub(crate) fn mark_refused(&mut self, error: &LaneError) -> bool {
         self.phase = AssignmentPhase::StandingBy;
         self.usage = LaneUsage::default();
 
-        let previous_error = self.refusal.replace(error.to_owned());
-        previous_error.as_deref() != Some(error)
+        let previous_error = self.refusal.replace(error.clone());
+        previous_error.as_ref() != Some(error)
     }
 
     /// Decides from the last observation of the lanes whether the relay joins them as they are stored, changes them to

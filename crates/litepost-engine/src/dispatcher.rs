@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use litepost_core::{Lane, Millis};
+use litepost_store::LaneError;
 use litepost_store::lanes::{HolderInfo, LeaseClaim};
 use litepost_store::lease::holder_with_handover;
 use litepost_store::routing::{ConfiguredDestination, ReceiverDifferences};
@@ -28,6 +29,7 @@ use self::registration::{RegistrationOutcome, RegistrationRequest};
 use self::renames::{DeferredRegistration, RenameWatches};
 pub use self::tasks::failed_lanes;
 use self::tasks::{LaneTasks, RunningDestination, unstarted_lanes};
+use crate::OutboxError;
 use crate::assignment::{AssignmentStep, AssignmentTracker};
 use crate::destination::{DestinationConfig, pipeline_of};
 use crate::lane::{LaneTask, LaneTurns, SharedLaneState, filters_of, stop_within_ms};
@@ -102,14 +104,14 @@ impl<'a> Dispatcher<'a> {
         destinations: &'a mut Vec<DestinationConfig>,
         updates: &'a mut DestinationUpdates,
         settings: DispatcherSettings,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, OutboxError> {
         let filters = watch::Sender::new(filters_of(destinations, settings.is_table_file));
         let mut dispatcher = Self {
             open_outbox,
             destinations,
             updates,
             settings,
-            tasks: LaneTasks::default(),
+            tasks: LaneTasks::new(open_outbox.outbox.hint_scope().clone()),
             ready_to_start: Vec::new(),
             deferred_registrations: Vec::new(),
             registered_before: Vec::new(),
@@ -237,7 +239,11 @@ impl<'a> Dispatcher<'a> {
 
         let mut reports = self.tasks.reports;
         let failed_registrations = &self.tasks.unknown;
-        reports.extend(failed_registrations.iter().flat_map(|(destination, error)| failed_lanes(destination, error)));
+        reports.extend(
+            failed_registrations
+                .iter()
+                .flat_map(|(destination, error)| failed_lanes(destination, &error.clone().into())),
+        );
 
         let index_in_config = |name: &str| self.destinations.iter().position(|destination| *destination.name == *name);
         reports.sort_by_key(|report| (index_in_config(&report.destination), report.lane));
@@ -354,19 +360,19 @@ impl<'a> Dispatcher<'a> {
                     let asks_holders = step == AssignmentStep::AskHolders;
                     self.change_lanes(destination, asks_holders);
                 }
-                Ok(RegistrationOutcome::Refused(error)) => self.tasks.fail(destination, &error),
+                Ok(RegistrationOutcome::Refused(error)) => self.tasks.fail(destination, &error.into()),
                 // An operator has removed it from the outbox. Registering it again would repeat its events.
                 Ok(RegistrationOutcome::Forgotten) => {
-                    self.retry_later(destination, FORGOTTEN_ERROR, &previous_deferrals);
+                    self.retry_later(destination, &LaneError::new(FORGOTTEN_ERROR), &previous_deferrals);
                 }
                 Err(error) if Self::is_registered(&writer, destination).await => {
-                    self.retry_later(destination, &error, &previous_deferrals);
+                    self.retry_later(destination, &error.into(), &previous_deferrals);
                 }
                 // The outbox does not know this destination. Others wait to start, or its events could be pruned.
                 Err(error) => {
                     let is_already_logged = previous_failures.iter().any(|(config, _)| config.name == *name);
                     if !is_already_logged {
-                        tracing::warn!(destination = %name, %error, "cannot register the destination; retrying, and destinations that start with it wait \
+                        tracing::warn!(destination = %name, error = error.render(&self.tasks.hint_scope), "cannot register the destination; retrying, and destinations that start with it wait \
                              until it is registered");
                     }
                     self.tasks.unknown.push((destination.clone(), error));
@@ -379,7 +385,7 @@ impl<'a> Dispatcher<'a> {
 
     /// Makes the renames that the configuration implies, and defers the destinations whose rename must wait. Also logs
     /// how many older events the other new or changed destinations will receive.
-    async fn apply_renames(&mut self, previous_deferrals: &[DeferredRegistration]) -> Result<(), String> {
+    async fn apply_renames(&mut self, previous_deferrals: &[DeferredRegistration]) -> Result<(), OutboxError> {
         let filters = Arc::clone(&self.filters.borrow());
         let unstarted_destinations =
             || self.destinations.iter().filter(|destination| self.tasks.misses(&destination.name));
@@ -419,7 +425,7 @@ impl<'a> Dispatcher<'a> {
                 .iter()
                 .any(|previous| previous.destination.name == destination.name && previous.reason == deferral.reason);
             if !is_already_logged {
-                deferral.log_delayed_rename(&rename.from);
+                deferral.log_delayed_rename(&rename.from, &self.tasks.hint_scope);
             }
             self.deferred_registrations.push(deferral);
         }
@@ -436,7 +442,10 @@ impl<'a> Dispatcher<'a> {
 
     /// Tries to register the destination. If blocked events postpone the change to its configured lane assignment,
     /// registers it under the stored one.
-    async fn register_or_postpone(&mut self, destination: &DestinationConfig) -> Result<RegistrationOutcome, String> {
+    async fn register_or_postpone(
+        &mut self,
+        destination: &DestinationConfig,
+    ) -> Result<RegistrationOutcome, OutboxError> {
         self.recheck_postponement(destination).await?;
         let outcome = self.try_register(destination).await?;
 
@@ -453,7 +462,7 @@ impl<'a> Dispatcher<'a> {
     }
 
     /// If blocked events have postponed the destination's lane change, finds out whether they still do.
-    async fn recheck_postponement(&mut self, destination: &DestinationConfig) -> Result<(), String> {
+    async fn recheck_postponement(&mut self, destination: &DestinationConfig) -> Result<(), OutboxError> {
         let is_postponed = self.assignment_tracker(destination).interim_assignment.is_some();
         if is_postponed {
             AssignmentChange::new(self.open_outbox, destination).update_postponement(&self.settings.memory).await?;
@@ -462,7 +471,7 @@ impl<'a> Dispatcher<'a> {
     }
 
     /// Makes one attempt on the writer's thread, with a copy of the assignment tracker, and keeps the updated copy.
-    async fn try_register(&mut self, destination: &DestinationConfig) -> Result<RegistrationOutcome, String> {
+    async fn try_register(&mut self, destination: &DestinationConfig) -> Result<RegistrationOutcome, OutboxError> {
         let was_registered = self.registered_before.iter().any(|config| config.name == destination.name);
         let mut registration = RegistrationRequest {
             destination: destination.clone(),
@@ -539,15 +548,15 @@ impl<'a> Dispatcher<'a> {
     fn retry_later(
         &mut self,
         destination: &DestinationConfig,
-        error: &str,
+        error: &LaneError,
         previous_deferrals: &[DeferredRegistration],
     ) {
-        let reason = DrainOutcome::Failed { error: error.to_owned() };
+        let reason = DrainOutcome::Failed { error: error.clone() };
         let is_already_logged = previous_deferrals
             .iter()
             .any(|previous| previous.destination.name == destination.name && previous.reason == reason);
         if !is_already_logged {
-            tracing::warn!(destination = %destination.name, error, "cannot register the destination; retrying");
+            tracing::warn!(destination = %destination.name, error = error.render(&self.tasks.hint_scope), "cannot register the destination; retrying");
         }
 
         self.deferred_registrations.push(DeferredRegistration {

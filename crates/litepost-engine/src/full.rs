@@ -4,11 +4,11 @@
 
 use std::collections::BTreeMap;
 
-use litepost_core::Millis;
+use litepost_core::{HintScope, Millis, hint};
 use litepost_store::StoredState;
 use parking_lot::Mutex;
 
-use crate::{clock, explain};
+use crate::clock;
 
 const WARN_EVERY_MS: i64 = 300_000;
 
@@ -16,11 +16,11 @@ const WARN_EVERY_MS: i64 = 300_000;
 static WARNING_TIMES: Mutex<BTreeMap<String, Millis>> = Mutex::new(BTreeMap::new());
 
 /// Warns if the outbox named `database` refuses new events. Blocks.
-pub fn warn_if_full(database: &str, state: &dyn StoredState) {
+pub fn warn_if_full(database: &str, state: &dyn StoredState, scope: &HintScope) {
     let reached_limit = match state.reached_limit() {
         Ok(Some(reached_limit)) => reached_limit,
         Ok(None) => return,
-        Err(error) => return tracing::debug!(database, error = explain(&error), "cannot check the backlog's limits"),
+        Err(error) => return tracing::debug!(database, %error, "cannot check the backlog's limits"),
     };
 
     let now = clock::mono();
@@ -36,6 +36,7 @@ pub fn warn_if_full(database: &str, state: &dyn StoredState) {
         database,
         setting = reached_limit.setting,
         limit = reached_limit.limit,
-        "the outbox is full, so the application's INSERT fails; see `litepost status`"
+        "{}",
+        hint!("the outbox is full, so the application's INSERT fails; see `litepost status`").render(scope)
     );
 }

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use litepost_core::Millis;
+use litepost_core::{HintScope, Millis, hint};
 use litepost_store::LaneWrite;
 use litepost_store::StoreError;
 use litepost_store::lanes::RetentionPolicy;
@@ -17,7 +17,6 @@ use tokio_util::sync::CancellationToken;
 
 use crate::clock;
 use crate::coverage::TopicCoverage;
-use crate::explain;
 use crate::outbox::LaneConnection;
 use crate::withdrawn::WithdrawnSinks;
 
@@ -65,6 +64,8 @@ pub struct Housekeeping {
     keep: RetentionPolicy,
     /// Names the outbox in messages.
     database: String,
+    /// The outbox's own, which the writer sets.
+    pub(crate) hint_scope: HintScope,
     /// Without it, no destination counts as removed.
     coverage: Option<TopicCoverage>,
     withdrawn: WithdrawnSinks,
@@ -102,6 +103,7 @@ impl Housekeeping {
         Self {
             keep,
             database,
+            hint_scope: HintScope::default(),
             coverage: None,
             withdrawn: WithdrawnSinks::default(),
             cleanup_every,
@@ -196,7 +198,7 @@ impl Housekeeping {
         }
         if now >= self.check_limits_at {
             self.check_limits_at = now.plus(EVERY_MS);
-            crate::warn_if_full(&self.database, connection.lanes().stored());
+            crate::warn_if_full(&self.database, connection.lanes().stored(), &self.hint_scope);
         }
 
         let settled = std::mem::take(&mut self.settled);
@@ -272,7 +274,7 @@ impl Housekeeping {
             self.log_error(&error, "cannot move the cursor of a removed sink");
             RemovedSinkReport::default()
         });
-        removed.blocking.iter().for_each(|destination| warn_of_removed(&self.database, destination));
+        removed.blocking.iter().for_each(|destination| warn_of_removed(&self.database, destination, &self.hint_scope));
         let has_released = self.withdrawn.release_unused(store, &removed.unreleased).unwrap_or_else(|error| {
             self.log_error(&error, "cannot release the lanes of a removed sink");
             false
@@ -344,7 +346,7 @@ impl Housekeeping {
 
     /// Warns once about a permanent error, which needs an operator. Transient and repeated errors are logged at debug level.
     fn log_error(&mut self, error: &StoreError, what: &str) {
-        let text = explain(error);
+        let text = error.explain().render(&self.hint_scope);
         if error.is_transient() || self.trouble == text {
             tracing::debug!(error = text, "{what}");
         } else {
@@ -355,7 +357,7 @@ impl Housekeeping {
 }
 
 /// Warns at most hourly about a destination, however many files have it and however often they are opened.
-fn warn_of_removed(database: &str, destination: &str) {
+fn warn_of_removed(database: &str, destination: &str, scope: &HintScope) {
     const EVERY_MS: i64 = 3_600_000;
     static WARNED: Mutex<BTreeMap<String, Millis>> = Mutex::new(BTreeMap::new());
     let (mut warned, now) = (WARNED.lock(), clock::mono());
@@ -364,8 +366,12 @@ fn warn_of_removed(database: &str, destination: &str) {
         tracing::warn!(
             database,
             destination,
-            "{destination} is not in the configuration, and keeps delivered events from being pruned; run \
+            "{}",
+            hint!(
+                "{destination} is not in the configuration, and keeps delivered events from being pruned; run \
              `litepost rename {destination} NEW` if it was renamed, or `litepost forget {destination}` to remove it"
+            )
+            .render(scope)
         );
     }
 }

@@ -4,6 +4,7 @@
 //! Returned by [`crate::sink::SinkFactory::inspect`], and shown by `litepost check --connect`. Invariant: an inspection changes
 //! nothing at the destination.
 
+use litepost_core::{Hint, HintScope};
 use serde::Serialize;
 
 /// The kind of a finding.
@@ -25,38 +26,44 @@ pub enum FindingKind {
 
 /// One result of an inspection.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct InspectionFinding {
+pub struct InspectionFinding<Text = Hint> {
     /// What kind it is.
     pub kind: FindingKind,
     /// What was found, or would be done.
     pub message: String,
     /// What to do about it; empty when nothing has to be done.
-    pub hint: String,
+    pub hint: Text,
 }
 
 impl InspectionFinding {
     /// `what` exists and is correct.
     pub fn found(what: impl Into<String>) -> Self {
-        Self { kind: FindingKind::Found, message: what.into(), hint: String::new() }
+        Self { kind: FindingKind::Found, message: what.into(), hint: Hint::default() }
     }
 
     /// The relay would create `what`.
     pub fn creates(what: impl Into<String>) -> Self {
-        Self { kind: FindingKind::Creates, message: what.into(), hint: String::new() }
+        Self { kind: FindingKind::Creates, message: what.into(), hint: Hint::default() }
     }
 
     /// The relay would change `what`.
     pub fn changes(what: impl Into<String>) -> Self {
-        Self { kind: FindingKind::Changes, message: what.into(), hint: String::new() }
+        Self { kind: FindingKind::Changes, message: what.into(), hint: Hint::default() }
+    }
+
+    /// The finding as JSON has it.
+    #[must_use]
+    pub fn render(&self, scope: &HintScope) -> InspectionFinding<String> {
+        InspectionFinding { kind: self.kind, message: self.message.clone(), hint: self.hint.render(scope) }
     }
 
     /// A problem that prevents delivery.
-    pub fn broken(message: impl Into<String>, hint: impl Into<String>) -> Self {
+    pub fn broken(message: impl Into<String>, hint: impl Into<Hint>) -> Self {
         Self { kind: FindingKind::Broken, message: message.into(), hint: hint.into() }
     }
 
     /// A guarantee that is weaker than usual.
-    pub fn weaker(message: impl Into<String>, hint: impl Into<String>) -> Self {
+    pub fn weaker(message: impl Into<String>, hint: impl Into<Hint>) -> Self {
         Self { kind: FindingKind::Weaker, message: message.into(), hint: hint.into() }
     }
 }

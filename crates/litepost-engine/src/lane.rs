@@ -28,7 +28,8 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
-use litepost_core::{DeliveryStop, Lane, Millis, PipelineConfig};
+use litepost_core::{Hint, Lane, Millis, PipelineConfig, hint};
+use litepost_store::LaneError;
 use litepost_store::lanes::{Lease, LeaseClaim};
 use litepost_store::routing::ConfiguredDestination;
 use tokio::sync::{Mutex, broadcast, watch};
@@ -55,7 +56,7 @@ use crate::settings::DestinationSettings;
 use crate::sink::{LogPeek, SinkContext, SinkFactory};
 use crate::table_gate::TableGate;
 use crate::writer::WriterHandle;
-use crate::{clock, slot};
+use crate::{OutboxError, clock, slot};
 
 /// The delay before the lane is acquired again after an outbox error or a lost lease.
 const AGAIN_AFTER: Duration = Duration::from_secs(1);
@@ -68,8 +69,12 @@ const FENCED_BY_A_COPY: &str = "the destination has seen a newer fencing token t
     outbox may have been restored from a backup, or a copy of it is being delivered";
 
 /// What an operator can do about an outbox that is older than its destination's records.
-const RESTORED_REMEDY: &str = "Put the original database back, run `litepost adopt` to deliver this copy's pending \
-    events (duplicates are possible), or run `litepost fast-forward` to mark them delivered without sending them";
+fn restored_remedy() -> Hint {
+    hint!(
+        "Put the original database back, run `litepost adopt` to deliver this copy's pending \
+    events (duplicates are possible), or run `litepost fast-forward` to mark them delivered without sending them"
+    )
+}
 
 /// The capacity of the repair channel. If a busy lane misses a repair, its keys only wait for their own retry timers.
 const REPAIRS_KEPT: usize = 16;
@@ -92,14 +97,20 @@ pub(crate) enum SessionEnd {
     /// The outbox names another holder.
     LeaseLost,
     /// The lease could not be renewed in time, so another relay may have it.
-    Expired(Option<String>),
+    Expired(Option<OutboxError>),
     /// The destination has seen a newer fencing token.
     Fenced,
     /// The outbox is behind the destination's ledger, and the relay must adopt it.
-    Behind(String),
+    Behind(LaneError),
     /// Another process has exclusive use of the destination, or this one cannot read its ledger. The lane is left to other relays.
-    Elsewhere(String),
-    Failed(String),
+    Elsewhere(LaneError),
+    Failed(LaneError),
+}
+
+impl From<OutboxError> for SessionEnd {
+    fn from(error: OutboxError) -> Self {
+        Self::Failed(error.into())
+    }
 }
 
 /// What the lanes of one destination share.
@@ -170,7 +181,12 @@ impl LaneTask {
         let mut watch = HeartbeatWatch::default();
         // Whether something may have been delivered and not settled when the lane was given up.
         let mut doubt = false;
-        let mut notices = OutageReporter::new(Arc::clone(&self.destination), self.lane.index, self.writer.clone());
+        let mut notices = OutageReporter::new(
+            Arc::clone(&self.destination),
+            self.lane.index,
+            self.writer.clone(),
+            self.outbox.hint_scope().clone(),
+        );
         let mut last_token = None;
         loop {
             let lease = match self.take_lease(&mut watch).await {
@@ -197,7 +213,7 @@ impl LaneTask {
                     continue;
                 }
                 SessionEnd::Fenced if self.is_still_held(&lease).await => {
-                    notices.report_unavailable(&lease, FENCED_BY_A_COPY);
+                    notices.report_unavailable(&lease, &LaneError::new(FENCED_BY_A_COPY));
                     let _ = self.writer.release(lease).await;
                 }
                 SessionEnd::Behind(error) if self.is_still_held(&lease).await => {
@@ -207,7 +223,9 @@ impl LaneTask {
                 SessionEnd::LeaseLost | SessionEnd::Fenced | SessionEnd::Behind(_) => {
                     self.count_takeover(&mut report, "lease lost: another relay has taken over");
                 }
-                SessionEnd::Expired(error) => self.count_takeover(&mut report, &expiry_message(error)),
+                SessionEnd::Expired(error) => {
+                    self.count_takeover(&mut report, &expiry_message(error).render(self.outbox.hint_scope()))
+                }
                 SessionEnd::Elsewhere(error) => {
                     notices.report_unavailable(&lease, &error);
                     let _ = self.writer.release(lease).await;
@@ -251,7 +269,7 @@ impl LaneTask {
         }
         held.unwrap_or_else(|_| {
             *doubt = true;
-            SessionEnd::Failed("the lane panicked; this is a bug, see the relay's standard error".to_owned())
+            SessionEnd::Failed(LaneError::new("the lane panicked; this is a bug, see the relay's standard error"))
         })
     }
 
@@ -289,7 +307,7 @@ impl LaneTask {
             let asked = watch
                 .ask(&self.writer, &self.destination, self.lane.index, &self.claim, self.may_request_handover())
                 .await;
-            let earlier_error = std::mem::replace(&mut last_error, asked.as_ref().err().cloned());
+            let earlier_error = std::mem::replace(&mut last_error, asked.as_ref().err().map(OutboxError::explain));
             let pause = match asked {
                 Ok(AcquireOutcome::Granted(lease)) => return Ok(lease),
                 Ok(AcquireOutcome::Held { by, .. }) if watch.is_served(self.final_drain) => {
@@ -325,12 +343,12 @@ impl LaneTask {
                     self.stop.cancel();
                     return Err(DrainOutcome::HeldElsewhere { by: "a relay with other lanes".to_owned() });
                 }
-                Err(error) if self.until_idle => return Err(DrainOutcome::Failed { error }),
+                Err(error) if self.until_idle => return Err(DrainOutcome::Failed { error: error.into() }),
                 Err(_) if self.is_renamed_by_other_relay().await => return Err(DrainOutcome::Stopped),
                 // A destination that was forgotten fails in the same way until the relay stops.
                 Err(_) if earlier_error == last_error => AGAIN_AFTER,
                 Err(error) => {
-                    tracing::warn!(destination = %self.destination, %error, "cannot acquire the lease; retrying");
+                    tracing::warn!(destination = %self.destination, error = error.render(self.outbox.hint_scope()), "cannot acquire the lease; retrying");
                     AGAIN_AFTER
                 }
             };
@@ -373,7 +391,7 @@ impl LaneTask {
         let load = async {
             self.apply_configured_filter(lease).await?;
             let is_adopted =
-                |error: &str| DeliveryStop::read(error).is_some_and(|stop| self.should_adopt(stop.reason, lease, None));
+                |error: &LaneError| error.stop.as_ref().is_some_and(|stop| self.should_adopt(stop.reason, lease, None));
             self.load_initial_state(lease)
                 .await
                 .map_err(|error| if is_adopted(&error) { SessionEnd::Behind(error) } else { SessionEnd::Failed(error) })
@@ -388,7 +406,7 @@ impl LaneTask {
             let (outbox, origin, settled) =
                 (Arc::clone(&self.outbox), Arc::clone(&identity.origin), standing.settled_by_all);
             let checked = tokio::task::spawn_blocking(move || outbox.require_settled(&names, &origin, settled)).await;
-            if let Err(error) = checked.unwrap_or_else(|error| Err(error.to_string())) {
+            if let Err(error) = checked.unwrap_or_else(|error| Err(LaneError::new(error))) {
                 return SessionEnd::Elsewhere(error);
             }
         }
@@ -483,7 +501,7 @@ async fn pending<T>(future: &mut Option<BoxFuture<'static, T>>) -> T {
     }
 }
 
-fn expiry_message(error: Option<String>) -> String {
-    let cause = error.map_or_default(|error| format!(": {error}"));
-    format!("lease lost: it could not be renewed in time{cause}")
+fn expiry_message(error: Option<OutboxError>) -> Hint {
+    let cause = error.map_or_default(|error| hint!(": {}", error.explain()));
+    hint!("lease lost: it could not be renewed in time{cause}")
 }

@@ -11,8 +11,8 @@ use litepost_store::lanes::{
 };
 use litepost_store::lease::LeaseExpiryTimer;
 
-use crate::clock;
-use crate::writer::{WriteError, WriterHandle};
+use crate::writer::WriterHandle;
+use crate::{OutboxError, clock};
 
 /// How often a standby polls, and so how soon it takes a released lane.
 pub(crate) const LOOK_EVERY: Duration = Duration::from_millis(200);
@@ -73,8 +73,8 @@ impl HeartbeatWatch {
         destination: &str,
         lane: u32,
         claim: &LeaseClaim,
-        may_ask: impl Future<Output = Result<bool, WriteError>>,
-    ) -> Result<AcquireOutcome, WriteError> {
+        may_ask: impl Future<Output = Result<bool, OutboxError>>,
+    ) -> Result<AcquireOutcome, OutboxError> {
         self.test_write_lock(writer).await?;
         let now = clock::instant();
         let observed = self.seen.as_ref().filter(|(beat, silence)| is_dead(beat, silence, now));
@@ -116,7 +116,7 @@ impl HeartbeatWatch {
         Ok(AcquireOutcome::Held { by, for_at_least: now.duration_since(since), look_after })
     }
 
-    async fn test_write_lock(&mut self, writer: &WriterHandle) -> Result<(), WriteError> {
+    async fn test_write_lock(&mut self, writer: &WriterHandle) -> Result<(), OutboxError> {
         let Some((_, silence)) = self.seen.as_mut().filter(|(_, silence)| silence.needs_lock_test(clock::instant()))
         else {
             return Ok(());

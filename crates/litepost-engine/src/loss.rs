@@ -1,8 +1,9 @@
 //! Records in the outbox that a destination has lost events that it had confirmed.
 
-use litepost_core::{Seq, StopReason, Unavailable, UnavailableKind};
+use litepost_core::{Hint, Seq, StopReason, Unavailable, UnavailableKind};
 use litepost_store::loss::LossReport;
 
+use crate::OutboxError;
 use crate::sink::SinkContext;
 
 /// Queues `report` for the outbox's writer. The next attempt to connect repeats a report that could not be written.
@@ -28,15 +29,14 @@ pub(crate) async fn write_report(context: &SinkContext, report: LossReport) -> R
     let (Some(writer), Some(lease)) = (&context.writer, &context.lease) else { return Ok(()) };
 
     let reply = writer.report_loss(lease.clone(), context.generation, report).await;
-    let write_result = reply.unwrap_or_else(|channel_error| Err(channel_error.to_string()));
-    write_result.map_err(|error| {
-        Unavailable::new(UnavailableKind::Busy, format!("the destination's loss of data cannot be recorded: {error}"))
-    })
+    let write_result = reply.unwrap_or_else(|_| Err(OutboxError::ThreadEnded("writer")));
+    write_result
+        .map_err(|error| error.to_outage(UnavailableKind::Busy, "the destination's loss of data cannot be recorded"))
 }
 
 /// Records that the lane stops for lost data, and returns the error to stop with.
 #[must_use]
-pub fn stopped(context: &SinkContext, reason: StopReason, cause: &str, remedy: &str) -> Unavailable {
+pub fn stopped(context: &SinkContext, reason: StopReason, cause: &str, remedy: impl Into<Hint>) -> Unavailable {
     report_without_waiting(context, LossReport::Stopped);
     Unavailable::stopped(reason, cause, remedy)
 }

@@ -85,12 +85,9 @@ pub(crate) async fn flush_and_read(context: &SinkContext) -> Result<OutOfOrderRe
         store.out_of_order(&lease.destination)
     });
 
-    request.await.map_err(|error| {
-        Unavailable::new(
-            UnavailableKind::Busy,
-            format!("the outbox's record of retried events is unavailable: {error}"),
-        )
-    })
+    request
+        .await
+        .map_err(|error| error.to_outage(UnavailableKind::Busy, "the outbox's record of retried events is unavailable"))
 }
 
 /// Writes to the outbox those of the ledger's `transactions` that `record` lacks. Each is identified by a stamp.

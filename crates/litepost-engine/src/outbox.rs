@@ -3,8 +3,8 @@
 use std::any::Any;
 use std::sync::Arc;
 
-use litepost_core::Seq;
-use litepost_store::{LaneWrite, Store, StoreError};
+use litepost_core::{HintScope, Seq};
+use litepost_store::{LaneError, LaneWrite, Store, StoreError};
 
 use crate::coverage::TopicCoverage;
 use crate::reader::ReaderThread;
@@ -20,6 +20,9 @@ pub type HintSubscription = Box<dyn Send>;
 pub trait Outbox: Send + Sync {
     /// Opens further connections.
     fn store(&self) -> &dyn Store;
+
+    /// The scope of the commands in log lines about it.
+    fn hint_scope(&self) -> &HintScope;
 
     /// Subscribes to writes. A hint may come shortly before its commit is visible, or not at all.
     fn watch(&self, hint: WriteHint) -> HintSubscription;
@@ -45,7 +48,7 @@ pub trait Outbox: Send + Sync {
 
     /// Fails, with instructions, if a destination with one of these names may have applied events after `settled` without
     /// recording them in its ledger. May block.
-    fn require_settled(&self, names: &[Arc<str>; 2], origin: &str, settled: Seq) -> Result<(), String>;
+    fn require_settled(&self, names: &[Arc<str>; 2], origin: &str, settled: Seq) -> Result<(), LaneError>;
 }
 
 /// The relay's writing connection, with the maintenance that its kind of database needs.

@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 use futures_util::{FutureExt as _, future};
 use litepost_core::{Event, LogChunk, Seq};
 
-use crate::clock;
-use crate::reader::{ReadError, ReaderHandle};
+use crate::reader::ReaderHandle;
 use crate::table_gate::TableGate;
+use crate::{OutboxError, clock};
 
 /// How often a lane reads the log, and how long it waits to fill a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -70,7 +70,7 @@ pub(crate) async fn read(
     pace: Option<PollingPolicy>,
     looked: Option<LastRead>,
     table_gate: Option<Arc<dyn TableGate>>,
-) -> Result<Arc<LogChunk>, ReadError> {
+) -> Result<Arc<LogChunk>, OutboxError> {
     let Some(pace) = pace else { return reader.read(after, false).await };
     if let Some(looked) = looked
         && !looked.rests(clock::instant(), 0, pace).is_zero()

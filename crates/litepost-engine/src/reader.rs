@@ -21,13 +21,13 @@ use tokio::sync::{oneshot, watch};
 
 use self::ahead::ReadAhead;
 use self::handle::ReaderRequest;
-pub(crate) use self::handle::{EpochIdentity, ReadError, ReaderHandle};
+pub(crate) use self::handle::{EpochIdentity, ReaderHandle};
 use self::schedule::ReadSchedule;
 pub use self::schedule::{IDLE_POLL, RecheckBackoff};
 use crate::log_scope::in_current_span;
 use crate::outbox::{HintSubscription, Outbox};
 use crate::share::BudgetShare;
-use crate::{clock, explain, meter};
+use crate::{OutboxError, clock, meter};
 
 /// A chunk starts at the minimum and doubles while reads fill it, so that a quiet log is delivered in small steps. Chunks above
 /// the maximum drain a backlog more slowly.
@@ -40,9 +40,6 @@ const CACHE_CHUNKS_MAX: usize = 32;
 const FETCH_BYTES_MAX: usize = 8 << 20;
 /// While no lane waits at the end of the log, handover requests are polled at this interval, and not at each commit.
 const WISHES_EVERY: Duration = Duration::from_millis(250);
-
-/// The error for a lane whose log has been replaced.
-const ANOTHER: &str = "the outbox was restored, or its server has changed; reading it again";
 
 /// Reads the log. Dropping this stops the thread.
 pub struct ReaderThread {
@@ -117,7 +114,7 @@ impl Drop for ReaderThread {
 
 struct ParkedRead {
     after: Seq,
-    reply: oneshot::Sender<Result<Arc<LogChunk>, ReadError>>,
+    reply: oneshot::Sender<Result<Arc<LogChunk>, OutboxError>>,
 }
 
 struct ReaderWorker {
@@ -170,21 +167,23 @@ impl ReaderWorker {
         }
         match message {
             Ok(ReaderRequest::Stop) | Err(RecvTimeoutError::Disconnected) => return false,
-            Ok(ReaderRequest::Read { era, reply, .. }) if era != self.era => drop(reply.send(Err(ANOTHER.to_owned()))),
+            Ok(ReaderRequest::Read { era, reply, .. }) if era != self.era => {
+                drop(reply.send(Err(OutboxError::LogReplaced)))
+            }
             Ok(ReaderRequest::Read { after, fresh, reply, .. }) => self.read(after, fresh, reply),
             Ok(ReaderRequest::Fetch { seqs, era, reply }) => {
                 let fetched = self.fetch(&seqs);
-                let _ = reply.send(if era == self.era { fetched } else { Err(ANOTHER.to_owned()) });
+                let _ = reply.send(if era == self.era { fetched } else { Err(OutboxError::LogReplaced) });
             }
             Ok(ReaderRequest::Query(query)) => query(&*self.log),
-            Ok(ReaderRequest::Head { reply }) => drop(reply.send(self.log.head().map_err(|error| explain(&error)))),
+            Ok(ReaderRequest::Head { reply }) => drop(reply.send(self.log.head().map_err(OutboxError::from))),
             Ok(ReaderRequest::Sync { reply }) => {
-                drop(reply.send(self.log.make_durable().map_err(|error| explain(&error))));
+                drop(reply.send(self.log.make_durable().map_err(OutboxError::from)));
             }
             Ok(ReaderRequest::TakeUp { remembered, reply }) => {
                 // Requests seen before are out of date for a lane that was just taken.
                 self.publish_handover_requests(self.log.data_version().ok());
-                let _ = reply.send(self.take_up(remembered).map_err(|error| explain(&error)));
+                let _ = reply.send(self.take_up(remembered).map_err(OutboxError::from));
             }
             Ok(ReaderRequest::Written) => {
                 self.hinted.store(false, Ordering::SeqCst);
@@ -227,7 +226,7 @@ impl ReaderWorker {
             // If several lanes wait at the same position, the first one's read serves all.
             for ParkedRead { after, reply } in std::mem::take(&mut self.parked) {
                 if era != self.era {
-                    let _ = reply.send(Err(ANOTHER.to_owned()));
+                    let _ = reply.send(Err(OutboxError::LogReplaced));
                 } else if !reply.is_closed() {
                     self.answer(after, false, reply);
                 }
@@ -267,11 +266,11 @@ impl ReaderWorker {
                 self.wishes_version = version;
                 self.wishes.send_if_modified(|known| std::mem::replace(known, wishes) != *known);
             }
-            Err(error) => tracing::debug!(error = %explain(&error), "cannot check for operator requests"),
+            Err(error) => tracing::debug!(%error, "cannot check for operator requests"),
         }
     }
 
-    fn read(&mut self, after: Seq, fresh: bool, reply: oneshot::Sender<Result<Arc<LogChunk>, ReadError>>) {
+    fn read(&mut self, after: Seq, fresh: bool, reply: oneshot::Sender<Result<Arc<LogChunk>, OutboxError>>) {
         self.shared |= after < self.foremost;
         if !fresh && self.end == Some(after) {
             // The lane has caught up: it waits for the next check, which reads for all such lanes at once.
@@ -289,10 +288,10 @@ impl ReaderWorker {
     }
 
     /// Hands out the events after `after`, or parks the request if there are none.
-    fn answer(&mut self, after: Seq, fresh: bool, reply: oneshot::Sender<Result<Arc<LogChunk>, ReadError>>) {
+    fn answer(&mut self, after: Seq, fresh: bool, reply: oneshot::Sender<Result<Arc<LogChunk>, OutboxError>>) {
         if !fresh && let Some(chunk) = self.cached(after) {
             self.ahead.asked(after);
-            match self.log.recognise().map_err(|error| self.handle_read_error(&error)) {
+            match self.log.recognise().map_err(|error| self.handle_read_error(error)) {
                 Ok(()) => self.hand_out(chunk, reply),
                 Err(error) => drop(reply.send(Err(error))),
             }
@@ -326,7 +325,7 @@ impl ReaderWorker {
         self.shared = false;
     }
 
-    fn hand_out(&mut self, chunk: Arc<LogChunk>, reply: oneshot::Sender<Result<Arc<LogChunk>, ReadError>>) {
+    fn hand_out(&mut self, chunk: Arc<LogChunk>, reply: oneshot::Sender<Result<Arc<LogChunk>, OutboxError>>) {
         let last = chunk.events().last().map_or(Seq::ZERO, |event| event.seq);
         let _ = reply.send(Ok(chunk));
         self.foremost = self.foremost.max(last);
@@ -348,7 +347,7 @@ impl ReaderWorker {
             Ok(Some(_)) => self.ahead.has_read(after),
             Ok(None) => {}
             // The next request gets the same error, and reports it.
-            Err(error) => tracing::debug!(%error, "cannot read ahead"),
+            Err(error) => tracing::debug!(?error, "cannot read ahead"),
         }
     }
 
@@ -362,10 +361,10 @@ impl ReaderWorker {
         self.cache.iter().rev().find(|(chunk, _)| holds(chunk)).map(|(chunk, _)| Arc::clone(chunk))
     }
 
-    fn read_log(&mut self, after: Seq) -> Result<Option<Arc<LogChunk>>, ReadError> {
+    fn read_log(&mut self, after: Seq) -> Result<Option<Arc<LogChunk>>, OutboxError> {
         self.end = None;
         let read = self.log.read_stored_after(after, self.chunk_events, self.share.chunk_bytes());
-        let chunk = read.map_err(|error| self.handle_read_error(&error))?;
+        let chunk = read.map_err(|error| self.handle_read_error(error))?;
         let count = chunk.events().len();
         if count == 0 {
             return Ok(None);
@@ -409,11 +408,11 @@ impl ReaderWorker {
         }
     }
 
-    fn fetch(&mut self, seqs: &[Seq]) -> Result<Vec<EventRef>, ReadError> {
+    fn fetch(&mut self, seqs: &[Seq]) -> Result<Vec<EventRef>, OutboxError> {
         let mut found = Vec::with_capacity(seqs.len());
         let mut bytes = 0;
         for &seq in seqs {
-            let mut row = self.log.fetch(&[seq]).map_err(|error| explain(&error))?;
+            let mut row = self.log.fetch(&[seq])?;
             bytes += row.iter().map(|event| event.weight()).sum::<usize>();
             if row.is_empty() {
                 break;
@@ -423,7 +422,7 @@ impl ReaderWorker {
                 break;
             }
         }
-        self.log.recognise().map_err(|error| self.handle_read_error(&error))?;
+        self.log.recognise().map_err(|error| self.handle_read_error(error))?;
         if self.durable_reads
             && let Some(last) = found.iter().map(|event| event.seq).max()
         {
@@ -432,9 +431,9 @@ impl ReaderWorker {
         Ok(found)
     }
 
-    /// The error message for a lane. If the log was replaced, this also discards all state from the old log and fails the parked
+    /// The error for a lane. If the log was replaced, this also discards all state from the old log and fails the parked
     /// requests, so that each lane restarts from its stored state.
-    fn handle_read_error(&mut self, error: &StoreError) -> ReadError {
+    fn handle_read_error(&mut self, error: StoreError) -> OutboxError {
         if matches!(error, StoreError::Restored { .. } | StoreError::ServerChanged) {
             self.era += 1;
             self.forget();
@@ -442,16 +441,16 @@ impl ReaderWorker {
             self.ahead = ReadAhead::default();
             (self.version, self.end) = (None, None);
             for parked in std::mem::take(&mut self.parked) {
-                let _ = parked.reply.send(Err(ANOTHER.to_owned()));
+                let _ = parked.reply.send(Err(OutboxError::LogReplaced));
             }
         }
-        explain(error)
+        error.into()
     }
 
     /// Makes what was read up to `last` durable.
-    fn sync(&mut self, last: Seq) -> Result<(), ReadError> {
+    fn sync(&mut self, last: Seq) -> Result<(), OutboxError> {
         let began = clock::instant();
-        if self.log.make_durable_upto(last).map_err(|error| explain(&error))? {
+        if self.log.make_durable_upto(last)? {
             meter::synced(clock::instant().duration_since(began));
         }
         Ok(())

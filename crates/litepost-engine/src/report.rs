@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use litepost_core::Seq;
 use litepost_core::pipeline::DeliveryCounters;
+use litepost_store::LaneError;
 use serde::Serialize;
 
 /// How a lane's run ended.
@@ -23,7 +24,8 @@ pub enum DrainOutcome {
     /// The destination cannot be used.
     Unavailable {
         /// The destination's error.
-        error: String,
+        #[serde(skip)]
+        error: LaneError,
     },
     /// The log has a gap.
     Stalled {
@@ -42,7 +44,8 @@ pub enum DrainOutcome {
     /// The outbox file could not be read or written.
     Failed {
         /// Why.
-        error: String,
+        #[serde(skip)]
+        error: LaneError,
     },
 }
 

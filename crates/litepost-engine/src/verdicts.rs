@@ -11,7 +11,8 @@ use litepost_core::{EventRef, Seq};
 use litepost_store::left_out::WhereVerdict;
 use tokio::sync::Mutex;
 
-use crate::writer::{WriteError, WriterHandle};
+use crate::OutboxError;
+use crate::writer::WriterHandle;
 
 /// The record is read in ranges of this many positions, so that a backlog needs no query for each event.
 const POSITIONS_PER_RANGE: i64 = 2_048;
@@ -68,7 +69,7 @@ impl InheritedVerdicts {
     }
 
     /// The positions of those `events` that the outbox records as left out by the `where` filter.
-    pub(crate) async fn left_out_among(&self, events: &[EventRef]) -> Result<BTreeSet<Seq>, WriteError> {
+    pub(crate) async fn left_out_among(&self, events: &[EventRef]) -> Result<BTreeSet<Seq>, OutboxError> {
         let mut cached_ranges = self.cached_ranges.lock().await;
         // If the destination stores its position (a watermark), a left-out event after it may still be selected, which
         // changes the record. The cache then lasts for only one call.
@@ -91,7 +92,7 @@ impl InheritedVerdicts {
     }
 
     /// Reads which positions of the range from `range_start` are recorded as left out by the `where` filter.
-    async fn read_range(&self, range_start: i64) -> Result<Vec<Seq>, WriteError> {
+    async fn read_range(&self, range_start: i64) -> Result<Vec<Seq>, OutboxError> {
         let state_name = Arc::clone(&self.state_name);
         let positions: Vec<_> = (0..POSITIONS_PER_RANGE).map(|offset| Seq(range_start + offset)).collect();
 

@@ -14,7 +14,7 @@ use litepost_core::pipeline::Settlement;
 use litepost_store::breaker::BreakerState;
 use litepost_store::lanes::{Lease, LeaseClaim, LeaseHeartbeat, LeaseResponse, SettlementOutcome};
 use litepost_store::loss::LossReport;
-use litepost_store::{LaneWrite, LoadedLane, StoreError};
+use litepost_store::{LaneError, LaneWrite, LoadedLane, StoreError};
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
@@ -23,7 +23,7 @@ use crate::housekeeping::{Housekeeping, HousekeepingCarryover};
 use crate::log_scope::in_current_span;
 use crate::out_of_order::UnrecordedOutcomes;
 use crate::outbox::{LaneConnection, Outbox};
-use crate::{clock, explain};
+use crate::{OutboxError, clock};
 
 /// How soon maintenance follows a start or a settlement.
 const MAINTENANCE_DELAY_MS: i64 = 100;
@@ -32,10 +32,7 @@ const IDLE_MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause between two attempts to write a settlement or renew a lease.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Why a request failed, as a message.
-pub(crate) type WriteError = String;
-
-type WriterReply<T> = oneshot::Sender<Result<T, WriteError>>;
+type WriterReply<T> = oneshot::Sender<Result<T, OutboxError>>;
 
 type WriterCall = Box<dyn FnOnce(&mut WriterWorker) + Send>;
 
@@ -72,7 +69,7 @@ impl WriterHandle {
     pub async fn call_as<C: LaneConnection, T: Send + 'static>(
         &self,
         call: impl FnOnce(&mut C) -> Result<T, StoreError> + Send + 'static,
-    ) -> Result<T, WriteError> {
+    ) -> Result<T, OutboxError> {
         self.call_worker(|worker| {
             let connection: &mut dyn Any = &mut *worker.connection;
             let typed_connection = connection
@@ -87,7 +84,7 @@ impl WriterHandle {
     pub(crate) async fn call<T: Send + 'static>(
         &self,
         call: impl FnOnce(&mut dyn LaneWrite) -> Result<T, StoreError> + Send + 'static,
-    ) -> Result<T, WriteError> {
+    ) -> Result<T, OutboxError> {
         self.call_worker(|worker| call(worker.connection.lanes())).await
     }
 
@@ -98,7 +95,7 @@ impl WriterHandle {
         lease: Lease,
         unrecorded: UnrecordedOutcomes,
         settlement: Settlement,
-    ) -> Result<SettlementOutcome, WriteError> {
+    ) -> Result<SettlementOutcome, OutboxError> {
         self.send_request(|reply| {
             WriterRequest::Settle(Box::new(PendingSettlement { lease, unrecorded, settlement, reply }))
         })
@@ -112,7 +109,7 @@ impl WriterHandle {
         lane: u32,
         claim: LeaseClaim,
         observed_heartbeat: Option<LeaseHeartbeat>,
-    ) -> Result<LeaseResponse, WriteError> {
+    ) -> Result<LeaseResponse, OutboxError> {
         let destination = destination.to_owned();
         self.call_worker(move |worker| {
             let response =
@@ -131,13 +128,13 @@ impl WriterHandle {
         destination: &str,
         lane: u32,
         horizon: Millis,
-    ) -> Result<LoadedLane, WriteError> {
+    ) -> Result<LoadedLane, OutboxError> {
         let destination = destination.to_owned();
         self.call(move |store| store.load_until(&destination, lane, Some(horizon))).await
     }
 
     /// Returns the time from which the renewed lease counts; `None` if it is lost. Waits for as long as the write lock is taken.
-    pub(crate) async fn renew(&self, lease: Lease) -> Result<Option<Millis>, WriteError> {
+    pub(crate) async fn renew(&self, lease: Lease) -> Result<Option<Millis>, OutboxError> {
         loop {
             let lease = lease.clone();
             let renewal = self.send_request(|reply| {
@@ -152,13 +149,13 @@ impl WriterHandle {
 
             match renewal.await? {
                 Err(StoreError::Busy { .. }) => tokio::time::sleep(RETRY_INTERVAL).await,
-                result => return result.map_err(|error| explain(&error)),
+                result => return result.map_err(OutboxError::from),
             }
         }
     }
 
     /// Stops renewing the lease and gives its lane back. Returns false if the lease was already lost.
-    pub(crate) async fn release(&self, lease: Lease) -> Result<bool, WriteError> {
+    pub(crate) async fn release(&self, lease: Lease) -> Result<bool, OutboxError> {
         self.call_worker(move |worker| {
             worker.held_leases.remove(&lease);
             worker.connection.lanes().release(&lease)
@@ -167,12 +164,16 @@ impl WriterHandle {
     }
 
     /// Records the destination's state. Does not wait.
-    pub(crate) fn record_health(&self, lease: Lease, state: BreakerState, error: Option<String>) {
+    pub(crate) fn record_health(&self, lease: Lease, state: BreakerState, error: Option<&LaneError>) {
+        let error = error.map(LaneError::encode);
         self.queue_call(move |worker| {
             if let Err(error) =
                 worker.connection.lanes().set_health(&lease, state.name(), error.as_deref(), clock::wall())
             {
-                tracing::debug!(error = %explain(&error), "cannot record the destination's state");
+                tracing::debug!(
+                    error = error.explain().render(worker.outbox.hint_scope()),
+                    "cannot record the destination's state"
+                );
             }
         });
     }
@@ -181,7 +182,10 @@ impl WriterHandle {
     pub(crate) fn describe_holder(&self, lease: Lease, holder: String, on_error: impl FnOnce() + Send + 'static) {
         self.queue_call(move |worker| {
             if let Err(error) = worker.connection.lanes().describe_holder(&lease, &holder) {
-                tracing::debug!(error = %explain(&error), "cannot record whether the handler starts");
+                tracing::debug!(
+                    error = error.explain().render(worker.outbox.hint_scope()),
+                    "cannot record whether the handler starts"
+                );
                 on_error();
             }
         });
@@ -192,7 +196,10 @@ impl WriterHandle {
     pub(crate) fn record_dispute(&self, epoch: i64) {
         self.queue_call(move |worker| {
             if let Err(error) = worker.connection.lanes().record_dispute(epoch) {
-                tracing::warn!(error = %explain(&error), "cannot record the disputed epoch");
+                tracing::warn!(
+                    error = error.explain().render(worker.outbox.hint_scope()),
+                    "cannot record the disputed epoch"
+                );
             }
         });
     }
@@ -204,11 +211,11 @@ impl WriterHandle {
         lease: Lease,
         generation: i64,
         report: LossReport,
-    ) -> oneshot::Receiver<Result<(), WriteError>> {
+    ) -> oneshot::Receiver<Result<(), OutboxError>> {
         let (reply, answer) = oneshot::channel();
         self.queue_call(move |worker| {
             let result = worker.connection.lanes().report_loss(&lease, generation, report);
-            drop(reply.send(result.map_err(|error| explain(&error))));
+            drop(reply.send(result.map_err(OutboxError::from)));
         });
         answer
     }
@@ -224,14 +231,14 @@ impl WriterHandle {
         let _ = self.requests.send(WriterRequest::Call(Box::new(call)));
     }
 
-    /// Runs `call` on the writer's thread and waits for its result. An error is returned as text, with its hint.
+    /// Runs `call` on the writer's thread and waits for its result.
     async fn call_worker<T: Send + 'static>(
         &self,
         call: impl FnOnce(&mut WriterWorker) -> Result<T, StoreError> + Send + 'static,
-    ) -> Result<T, WriteError> {
+    ) -> Result<T, OutboxError> {
         self.send_request(|reply| {
             WriterRequest::Call(Box::new(move |worker| {
-                let result = call(worker).map_err(|error| explain(&error));
+                let result = call(worker).map_err(OutboxError::from);
                 drop(reply.send(result));
             }))
         })
@@ -242,9 +249,9 @@ impl WriterHandle {
     async fn send_request<T>(
         &self,
         build_request: impl FnOnce(WriterReply<T>) -> WriterRequest,
-    ) -> Result<T, WriteError> {
+    ) -> Result<T, OutboxError> {
         let (reply, answer) = oneshot::channel();
-        let stopped_error = || "the writer has stopped".to_owned();
+        let stopped_error = || OutboxError::ThreadEnded("writer");
 
         let request = build_request(reply);
         self.requests.send(request).map_err(|_| stopped_error())?;
@@ -266,11 +273,12 @@ impl WriterThread {
     pub fn start(
         connection: Box<dyn LaneConnection>,
         outbox: Arc<dyn Outbox>,
-        housekeeping: Housekeeping,
+        mut housekeeping: Housekeeping,
         give_up: CancellationToken,
     ) -> std::io::Result<Self> {
         let (request_sender, requests) = mpsc::channel();
         let (renewal_sender, renewals) = mpsc::channel();
+        housekeeping.hint_scope = outbox.hint_scope().clone();
         let held_leases = HeldLeases::default();
         let worker = WriterWorker { connection, requests, renewals, housekeeping, give_up, outbox, held_leases };
 
@@ -423,7 +431,10 @@ impl WriterWorker {
                 }
                 Err(error) if is_retryable(&error) && !self.give_up.is_cancelled() && !self.outbox.is_replaced() => {
                     if !has_warned {
-                        tracing::warn!(error = %explain(&error), "cannot save delivery progress; retrying");
+                        tracing::warn!(
+                            error = error.explain().render(self.outbox.hint_scope()),
+                            "cannot save delivery progress; retrying"
+                        );
                         has_warned = true;
                     }
                     std::thread::sleep(RETRY_INTERVAL);
@@ -436,9 +447,9 @@ impl WriterWorker {
                     return;
                 }
                 Err(error) => {
-                    let message = explain(&error);
+                    let error = OutboxError::from(error);
                     for pending in batch {
-                        let _ = pending.reply.send(Err(message.clone()));
+                        let _ = pending.reply.send(Err(error.clone()));
                     }
                     return;
                 }

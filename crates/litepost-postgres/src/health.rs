@@ -2,6 +2,7 @@
 //!
 //! Invariant: it changes nothing, and reads no other session's statements.
 
+use litepost_core::{Hint, hint};
 use litepost_store::StoreError;
 
 use crate::PostgresStore;
@@ -97,7 +98,7 @@ pub struct ServerFinding {
     /// What was found.
     pub message: String,
     /// What to do if it is a problem.
-    pub hint: &'static str,
+    pub hint: Hint,
 }
 
 impl PostgresStore {
@@ -156,7 +157,9 @@ impl ServerHealth {
                     self.unsequenced,
                     self.intake_dead_rows
                 ),
-                "end old transactions and run `VACUUM litepost_outbox`; `VACUUM FULL` also returns the space, but blocks producers",
+                hint!(
+                    "end old transactions and run `VACUUM litepost_outbox`; `VACUUM FULL` also returns the space, but blocks producers"
+                ),
             ),
             finding(
                 "log_bloat",
@@ -166,25 +169,25 @@ impl ServerHealth {
                     self.log_bytes >> 20,
                     self.log_bloat_bytes >> 20
                 ),
-                "start a relay, or run `litepost prune`",
+                hint!("start a relay, or run `litepost prune`"),
             ),
             finding(
                 "identity_cache",
                 self.identity_cache != 1,
                 format!("the sequence litepost_arrival has CACHE {}", self.identity_cache),
-                "run `ALTER TABLE litepost_outbox ALTER arrival SET CACHE 1`; a larger cache reorders events",
+                hint!("run `ALTER TABLE litepost_outbox ALTER arrival SET CACHE 1`; a larger cache reorders events"),
             ),
             finding(
                 "autovacuum",
                 !self.autovacuum,
                 format!("autovacuum is {}", on_off(self.autovacuum)),
-                "turn it on, or litepost_outbox grows without limit",
+                hint!("turn it on, or litepost_outbox grows without limit"),
             ),
             finding(
                 "fsync",
                 !self.fsync,
                 format!("fsync is {}", on_off(self.fsync)),
-                "turn it on, or a power failure can lose events",
+                hint!("turn it on, or a power failure can lose events"),
             ),
         ]
     }
@@ -207,7 +210,7 @@ impl ServerHealth {
                 transaction.age_ms >= Some(OLD_TRANSACTION_MS) || transaction.age_transactions >= OLD_TRANSACTION_XIDS
             }),
             message,
-            hint: "end it; delivery continues, but litepost_outbox grows until vacuum can remove its dead rows",
+            hint: hint!("end it; delivery continues, but litepost_outbox grows until vacuum can remove its dead rows"),
         }
     }
 
@@ -223,7 +226,7 @@ impl ServerHealth {
             check: "sequencer",
             problem: has_overdue_event && is_sequencer_inactive,
             message: format!("{} events have no position; {last_batch_text}", self.unsequenced),
-            hint: "start a relay, or check its log",
+            hint: hint!("start a relay, or check its log"),
         }
     }
 }

@@ -4,6 +4,7 @@
 //! one transaction, and only in an outbox that has never held an event.
 
 use litepost::contract::millis;
+use litepost_core::hint;
 use litepost_store::digest::RangeDigest;
 use litepost_store::postgres_settings::LIFT_TRANSACTION_TIMEOUT;
 use litepost_store::transfer::{TABLES, TransferredRow};
@@ -84,9 +85,11 @@ impl PostgresStore {
 
 /// True if the outbox `origin` is here, and false if the outbox here is unused. Otherwise fails.
 fn has_imported(db: &Db, origin: &str) -> Result<bool, StoreError> {
-    read_import_state(db, origin)?.ok_or_else(|| StoreError::Refused {
-        message: "the target has an outbox that holds events, or that a relay is using".into(),
-        way_out: "stop that relay, or move to a database or schema that has no outbox",
+    read_import_state(db, origin)?.ok_or_else(|| {
+        StoreError::refused(
+            "the target has an outbox that holds events, or that a relay is using",
+            "stop that relay, or move to a database or schema that has no outbox",
+        )
     })
 }
 
@@ -121,12 +124,12 @@ impl OutboxImport<'_> {
             return Ok(());
         };
 
-        Err(StoreError::Refused {
-            message: format!(
+        Err(StoreError::refused(
+            format!(
                 "PostgreSQL cannot store the {column} of event {seq} in litepost_{table}: it is too long, is not UTF-8 or has a NUL"
             ),
-            way_out: "deliver that event and run `litepost prune`, or purge its dead letter; then run the cutover again",
-        })
+            hint!("deliver that event and run `litepost prune`, or purge its dead letter; then run the cutover again"),
+        ))
     }
 
     /// Adds a row to one of [`TABLES`]. The log must come in order.

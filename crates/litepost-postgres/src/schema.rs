@@ -3,6 +3,7 @@
 //! Invariant: a migration is one transaction under an advisory lock, so concurrent calls install it once.
 
 use litepost::schema::compatibility::{PRODUCER_OBJECTS, admits_producer};
+use litepost_core::hint;
 use litepost_store::StoreError;
 use litepost_store::meta;
 
@@ -41,8 +42,6 @@ const MIGRATIONS: [Migration; VERSION as usize] = [
 const CHECKING: &str = "checking the schema";
 const MIGRATING: &str = "migrating";
 const VERSION_ROW: &str = "the row of litepost_schema";
-/// Begins the name of what [`STALE_LINK_SQL`] finds.
-const STALE_LINK_PREFIX: &str = "the link to this renamed or copied schema in ";
 
 /// The names of litepost's relations, functions and enabled triggers in the first schema of `search_path`.
 const PRESENT_OBJECTS_SQL: &str = "WITH here AS (SELECT oid FROM pg_namespace WHERE nspname = current_schema()), \
@@ -118,8 +117,25 @@ pub enum SchemaState {
         /// Its name.
         missing: String,
     },
+    /// The schema was renamed or copied.
+    StaleLink {
+        /// An object that still refers to the former schema.
+        object: String,
+    },
     /// A version that takes events, but needs [`PostgresStore::migrate`] for delivery.
     Older(u32),
+}
+
+impl SchemaState {
+    /// Describes the first thing that a migrated outbox lacks.
+    #[must_use]
+    pub fn missing_object(&self) -> Option<String> {
+        match self {
+            Self::Damaged { missing } => Some(missing.clone()),
+            Self::StaleLink { object } => Some(format!("the link to this renamed or copied schema in {object}")),
+            _ => None,
+        }
+    }
 }
 
 /// What [`PostgresStore::migrate`] did.
@@ -157,7 +173,7 @@ impl PostgresStore {
         let old_version = match inspect_schema(&tx)? {
             // Install nothing if the producers of a renamed or copied schema would write to the new outbox.
             SchemaState::Absent => require_own_producers(&tx).map(|()| None)?,
-            SchemaState::Damaged { missing } if is_repairable(&missing) => {
+            state if state.missing_object().is_some_and(|missing| is_repairable(&missing)) => {
                 // The version's row may be missing, so the tables show which migrations are installed.
                 let present_objects = list_present_objects(&tx)?;
                 let is_installed = |migration: &&Migration| {
@@ -169,10 +185,10 @@ impl PostgresStore {
                 // Hidden rows would look like emptied tables.
                 tx.execute_batch(MIGRATING, &format!("SET LOCAL row_security = off; {DROP_STALE_TRIGGERS_AND_ROWS}"))?;
                 if tx.query_value(MIGRATING, IS_PARTLY_EMPTIED, &[])? == Some(true) {
-                    return Err(StoreError::Refused {
-                        message: "litepost_head is empty, but events or cursors remain".into(),
-                        way_out: "restore a backup, or in a test database empty all litepost tables and migrate again",
-                    });
+                    return Err(StoreError::refused(
+                        "litepost_head is empty, but events or cursors remain",
+                        "restore a backup, or in a test database empty all litepost tables and migrate again",
+                    ));
                 }
                 // Running the routines again restores missing functions, triggers and first rows.
                 tx.execute_batch(MIGRATING, &routine_scripts(&MIGRATIONS[..installed_count]).collect::<String>())?;
@@ -243,17 +259,19 @@ pub(crate) fn inspect_schema(db: &Db) -> Result<SchemaState, StoreError> {
     // An upgrade may have committed between the two queries, so list the objects again before reporting one.
     let missing =
         if first_missing(&present_objects).is_some() { first_missing(&list_present_objects(db)?) } else { None };
-    let missing = if let Some(name) = missing {
-        Some(name.to_owned())
-    } else {
-        // All objects exist. Look for a missing row, or an object that still refers to another schema.
-        let routine_names: Vec<&str> = routine_scripts(&MIGRATIONS).flat_map(created_object_names).collect();
-        let sql = format!("{MISSING_ROW_SQL} UNION ALL SELECT $2 || name FROM ({STALE_LINK_SQL}) u (name)");
-        db.query_value(CHECKING, &sql, &[&routine_names, &STALE_LINK_PREFIX])?
-    };
+    if let Some(name) = missing {
+        return Ok(SchemaState::Damaged { missing: name.to_owned() });
+    }
 
-    let undamaged_state = if version < VERSION { SchemaState::Older(version) } else { SchemaState::Current(version) };
-    Ok(missing.map_or(undamaged_state, |missing| SchemaState::Damaged { missing }))
+    // All objects exist. Look for a missing row, or an object that still refers to another schema.
+    let routine_names: Vec<&str> = routine_scripts(&MIGRATIONS).flat_map(created_object_names).collect();
+    let sql = format!("SELECT *, false FROM ({MISSING_ROW_SQL}) m UNION ALL SELECT *, true FROM ({STALE_LINK_SQL}) u");
+    Ok(match db.query_first(CHECKING, &sql, &[&routine_names])? {
+        Some(row) if row.column(1)? => SchemaState::StaleLink { object: row.column(0)? },
+        Some(row) => SchemaState::Damaged { missing: row.column(0)? },
+        None if version < VERSION => SchemaState::Older(version),
+        None => SchemaState::Current(version),
+    })
 }
 
 /// Fails unless the schema is complete and supported, and this role sees all its rows.
@@ -268,10 +286,10 @@ pub(crate) fn require_supported(db: &Db) -> Result<(), StoreError> {
 /// Fails if the producers of a renamed or copied schema of format 1 would write to this outbox.
 pub(crate) fn require_own_producers(db: &Db) -> Result<(), StoreError> {
     let Some(other_schema) = db.query_text_row(CHECKING, FOREIGN_PRODUCER_SQL)?.pop().flatten() else { return Ok(()) };
-    Err(StoreError::Refused {
-        message: format!("the schema {other_schema} was renamed or copied, and its producers still write to this one"),
-        way_out: "run `litepost migrate` on that schema or drop it, and check this outbox for its events",
-    })
+    Err(StoreError::refused(
+        format!("the schema {other_schema} was renamed or copied, and its producers still write to this one"),
+        hint!("run `litepost migrate` on that schema or drop it, and check this outbox for its events"),
+    ))
 }
 
 /// The schema version, if it is supported or is a newer one that admits this version's producers.
@@ -306,21 +324,14 @@ fn require_usable_state(db: &Db, state: SchemaState) -> Result<(), StoreError> {
         SchemaState::Absent => Err(crate::other_schemas::absent_outbox_error(db)),
         SchemaState::Newer(found) => Err(StoreError::SchemaNewer { found, known: VERSION }),
         SchemaState::Foreign { object } => Err(StoreError::ForeignObject { object }),
-        SchemaState::Damaged { missing } => Err(match missing.strip_prefix(STALE_LINK_PREFIX) {
-            Some(object) => StoreError::Refused {
-                message: format!(
-                    "the outbox's schema was renamed or copied, and {object} still refers to the former one"
-                ),
-                way_out: StoreError::NotMigrated.hint(),
-            },
-            None => StoreError::SchemaDamaged { missing },
-        }),
+        SchemaState::Damaged { missing } => Err(StoreError::SchemaDamaged { missing }),
+        SchemaState::StaleLink { object } => Err(StoreError::StaleLink { object }),
     }
 }
 
 /// The first object that a migrated outbox lacks.
 pub(crate) fn missing_object(db: &Db) -> Result<Option<String>, StoreError> {
-    Ok(if let SchemaState::Damaged { missing } = inspect_schema(db)? { Some(missing) } else { None })
+    Ok(inspect_schema(db)?.missing_object())
 }
 
 /// Anything but a table, an index or a sequence. A missing row comes back only if the tables were emptied.

@@ -9,7 +9,7 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use litepost_core::Seq;
+use litepost_core::{HintScope, Seq};
 use litepost_store::lanes::HolderInfo;
 use litepost_store::quote::postgres_literal;
 use litepost_store::{Store as _, StoreError, clock};
@@ -346,7 +346,7 @@ impl SequencerWorker {
         // The producers of a renamed or copied schema may be writing here. If so, the next poll reports it.
         self.may_have_foreign_producers = schema::require_own_producers(&self.db).is_err();
         self.is_reclaiming = upkeep::reclaim_some(&self.db).unwrap_or_else(|error| {
-            tracing::warn!(outbox = %self.name, %error, hint = error.hint(), "cannot free the space of pruned events");
+            tracing::warn!(outbox = %self.name, %error, hint = error.hint().render(&HintScope::default()), "cannot free the space of pruned events");
             false
         });
 

@@ -39,9 +39,9 @@ pub(crate) fn require_all_rows_visible(db: &Db) -> Result<(), StoreError> {
     db.access().refuse_row_security(must_fail_under_policies);
 
     let Some((table, role)) = hiding_table else { return Ok(()) };
-    Err(StoreError::Refused {
-        message: format!("row-level security can hide rows of {table} from the role {role}"),
-        way_out: "give that role a policy `FOR ALL USING (true)` on each litepost table that has row-level security, or \
+    Err(StoreError::refused(
+        format!("row-level security can hide rows of {table} from the role {role}"),
+        "give that role a policy `FOR ALL USING (true)` on each litepost table that has row-level security, or \
                   disable it on them",
-    })
+    ))
 }

@@ -4,15 +4,15 @@
 //! that is written later: what a destination has confirmed before its ledger, and the log and the leases after it.
 
 use litepost::StoreError;
-use litepost_core::{Seq, Unavailable};
+use litepost_core::{Hint, Seq, Unavailable};
 use litepost_engine::recovery::{self, Ledger, LedgerConflict, OutboxEvidence, decide};
-use litepost_store::Snapshot;
 use litepost_store::ledger::LaneHistory;
 use litepost_store::lineage::{self, OutboxLineage};
 use litepost_store::operations::DestinationLoss;
 use litepost_store::out_of_order::OutOfOrderRecord;
 use litepost_store::snapshot::OutboxIdentity;
 use litepost_store::verify::{LedgerProblem, VerifyProblem};
+use litepost_store::{LaneError, Snapshot};
 
 use crate::config::{Destination, OutboxFile};
 use crate::sink::LedgerSelector;
@@ -67,7 +67,7 @@ pub enum RemoteLoss {
     /// It keeps no ledger that could be asked.
     NoLedger,
     /// It does not answer; why.
-    Unreachable(String),
+    Unreachable(LaneError),
     /// Its ledger is older than anything that the file knows of its lanes.
     TooOld,
     /// What it lacks; [empty](DestinationLoss::is_empty) when it has everything.
@@ -81,7 +81,7 @@ pub async fn lost(outbox: &OutboxFile, destination: &Destination) -> Result<Remo
     let ledger = match known.ask(destination, false).await {
         Ok(Some(ledger)) => ledger,
         Ok(None) => return Ok(RemoteLoss::NoLedger),
-        Err(unavailable) => return Ok(RemoteLoss::Unreachable(unavailable.message)),
+        Err(unavailable) => return Ok(RemoteLoss::Unreachable(unavailable.into())),
     };
     let log = store.read(|snapshot| recovery::read_log(snapshot, &known.outbox(), &ledger))?;
     Ok(recovery::lost(&known.outbox(), &ledger, &log).map_or(RemoteLoss::TooOld, RemoteLoss::Of))
@@ -93,7 +93,7 @@ pub fn pruned_loss_remedy(
     outbox: &OutboxFile,
     destination: &str,
     loss: &DestinationLoss,
-) -> Result<Option<String>, StoreError> {
+) -> Result<Option<Hint>, StoreError> {
     let is_table = outbox.table.is_some();
     let store = outbox.location.store();
     store.read(|snapshot| recovery::pruned_loss_remedy(snapshot.stored(), destination, loss, is_table))

@@ -2,7 +2,7 @@
 //!
 //! Invariant: no variant carries a secret, or a column value other than a primary key and the day of one misread time.
 
-use litepost_core::Unavailable;
+use litepost_core::{Hint, Unavailable, hint};
 use litepost_store::StoreError;
 
 use crate::destination::Obstacle;
@@ -47,30 +47,36 @@ pub enum Error {
         /// What is wrong.
         message: String,
         /// What to do about it.
-        hint: String,
+        hint: Hint,
     },
 }
 
 impl Error {
     /// What to do about it; empty if there is nothing to add.
     #[must_use]
-    pub fn hint(&self) -> &str {
+    pub fn hint(&self) -> Hint {
         match self {
             Self::Store(error) => error.hint(),
             Self::Restored => {
-                "put the newer source back, or run `litepost adopt --in-place` to replace the target's rows with this source's"
+                hint!(
+                    "put the newer source back, or run `litepost adopt --in-place` to replace the target's rows with this source's"
+                )
             }
-            Self::Source(_) | Self::Target(_) | Self::Obstacles(_) => "",
-            Self::Spool(_) => "free some space in the temporary directory, or set TMPDIR",
+            Self::Source(_) | Self::Target(_) | Self::Obstacles(_) => Hint::default(),
+            Self::Spool(_) => hint!("free some space in the temporary directory, or set TMPDIR"),
             Self::Unfit { column, .. } if column.is_empty() => {
-                "correct the row, or change what has refused it in the target, such as an index or the database's encoding; \
+                hint!(
+                    "correct the row, or change what has refused it in the target, such as an index or the database's encoding; \
                  replication then resumes"
+                )
             }
             Self::Unfit { .. } => {
-                "correct the row, or change the column's type: in the target if the application created the table, otherwise \
+                hint!(
+                    "correct the row, or change the column's type: in the target if the application created the table, otherwise \
                  with --type or `types`; replication then resumes; --dry-run lists the values that do not fit their types"
+                )
             }
-            Self::Refused { hint, .. } => hint,
+            Self::Refused { hint, .. } => hint.clone(),
         }
     }
 }

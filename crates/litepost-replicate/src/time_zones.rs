@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use jiff::tz::TimeZone;
+use litepost_core::HintScope;
 use serde::{Deserialize, Serialize};
 
 use crate::Error;
@@ -22,7 +23,7 @@ pub struct TimeZones {
 impl TimeZones {
     /// Fails unless `name` is a time zone.
     pub fn check(name: &str) -> Result<(), String> {
-        parse_zone(name).map(drop).map_err(|error| format!("{error}; {}", error.hint()))
+        parse_zone(name).map(drop).map_err(|error| format!("{error}; {}", error.hint().render(&HintScope::default())))
     }
 
     /// The zone that was chosen for a column.
@@ -48,7 +49,7 @@ impl TimeZones {
             None => Ok(()),
             Some(path) => Err(Error::Refused {
                 message: format!("the source has no column {path:?}"),
-                hint: "give the time zone for table.column, in a table that can be replicated".to_owned(),
+                hint: "give the time zone for table.column, in a table that can be replicated".into(),
             }),
         }
     }
@@ -61,6 +62,6 @@ fn path_names_column(path: &str, table: &str, column: &str) -> bool {
 fn parse_zone(name: &str) -> Result<TimeZone, Error> {
     TimeZone::get(name).ok().filter(|zone| !zone.is_unknown()).ok_or_else(|| Error::Refused {
         message: format!("{name:?} is not a time zone"),
-        hint: "use a name such as America/Chicago, or UTC".to_owned(),
+        hint: "use a name such as America/Chicago, or UTC".into(),
     })
 }

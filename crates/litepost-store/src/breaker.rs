@@ -1,30 +1,5 @@
 //! The state of a lane's circuit breaker. JSON and `litepost_cursor.state` hold its name.
 
-use litepost_core::Millis;
-
-/// Precedes the end of a pause in a lane's stored error. The cursor has no column for it.
-const NEXT_ATTEMPT_MARKER: &str = " (next attempt at Unix ms ";
-
-/// The error to store for a lane whose breaker is open until `next_attempt`.
-pub fn with_next_attempt(error: &str, next_attempt: Millis) -> String {
-    format!("{error}{NEXT_ATTEMPT_MARKER}{})", next_attempt.0)
-}
-
-/// The message of a lane's stored error, and the time that [`with_next_attempt`] has added.
-pub fn split_next_attempt(stored_error: &str) -> (&str, Option<Millis>) {
-    let message_and_time = stored_error.rsplit_once(NEXT_ATTEMPT_MARKER).and_then(|(message, suffix)| {
-        let next_attempt = Millis(suffix.strip_suffix(')')?.parse().ok()?);
-        Some((message, Some(next_attempt)))
-    });
-    message_and_time.unwrap_or((stored_error, None))
-}
-
-/// A lane's stored error without the time of its next attempt.
-pub fn message(stored_error: Option<&str>) -> Option<String> {
-    let (message, _next_attempt) = split_next_attempt(stored_error?);
-    Some(message.to_owned())
-}
-
 /// The state of a lane's circuit breaker, ordered from best to worst.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum BreakerState {

@@ -32,7 +32,7 @@ pub fn may_wait(
     blocked_keys.retain(|BlockedGroupInLane { row, .. }| {
         let is_retrying_one_event = row.state == BlockedState::Backoff && row.attempts > 0 && row.waiting <= 1;
         let code = row.error_code.as_deref().unwrap_or_default();
-        let message = row.error.as_deref().unwrap_or_default();
+        let message = row.error.as_ref().map_or("", |error| &error.message);
         let is_held_by_default = row.state == BlockedState::Held
             && !has_chosen_holds
             && ![OperatorDecisions::PAUSED, OperatorDecisions::MAY_BE_APPLIED].contains(&code);

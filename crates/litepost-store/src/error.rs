@@ -5,9 +5,7 @@
 
 use std::path::PathBuf;
 
-use litepost_core::Seq;
-
-use crate::remedy::Remedy;
+use litepost_core::{Hint, Seq, hint};
 
 /// Why a store operation failed. See [`StoreError::hint`].
 #[derive(Debug, thiserror::Error)]
@@ -145,7 +143,19 @@ pub enum StoreError {
         /// The reason for the refusal.
         message: String,
         /// A hint that suggests an alternative.
-        way_out: &'static str,
+        way_out: Hint,
+    },
+    /// Blocked events delay a change of ordering or priority. A relay goes on under the old one.
+    #[error("{message}")]
+    Postponed {
+        /// Which events.
+        message: String,
+    },
+    /// An outbox's schema in PostgreSQL was renamed or copied.
+    #[error("the outbox's schema was renamed or copied, and {object} still refers to the former one")]
+    StaleLink {
+        /// A function, trigger or view.
+        object: String,
     },
     /// An event that is needed is not in the log any more.
     #[error("event {seq} is not in the log")]
@@ -282,76 +292,97 @@ pub enum StoreError {
 
 impl StoreError {
     /// Advice on how to resolve the error.
-    pub fn hint(&self) -> &'static str {
+    pub fn hint(&self) -> Hint {
         match self {
             Self::Missing { .. } => {
-                "check the path; `litepost migrate` creates the databases that the configuration names"
+                hint!("check the path; `litepost migrate` creates the databases that the configuration names")
             }
-            Self::NotAFile { .. } => "give the path of the database file itself",
-            Self::CannotOpen { .. } => "check the permissions of the file, and make its directory writable",
-            Self::NotADatabase { .. } => "check the path; encrypted databases are not supported",
+            Self::NotAFile { .. } => hint!("give the path of the database file itself"),
+            Self::CannotOpen { .. } => hint!("check the permissions of the file, and make its directory writable"),
+            Self::NotADatabase { .. } => hint!("check the path; encrypted databases are not supported"),
             Self::DrainHeld { .. } => {
-                "stop that process first; two daemons on one directory would deliver every event twice"
+                hint!("stop that process first; two daemons on one directory would deliver every event twice")
             }
-            Self::NotMigrated => "run `litepost migrate`",
+            Self::Postponed { .. } => crate::operations::postponement::next_step(),
+            Self::NotMigrated | Self::StaleLink { .. } => hint!("run `litepost migrate`"),
             Self::OutboxInOtherSchema { .. } => {
-                "to use that outbox, append its parameter to `database` in litepost's configuration (with & if the URL has a ? \
+                hint!(
+                    "to use that outbox, append its parameter to `database` in litepost's configuration (with & if the URL has a ? \
                  already), and not to a variable that the application shares; for a separate, empty outbox, migrate with its schema in \
                  the URL, as in ?schema=public"
+                )
             }
-            Self::SchemaOlder { .. } => "upgrade any litepost library older than 0.1.2, then run `litepost migrate`",
-            Self::SchemaNewer { .. } => "upgrade litepost; the outbox cannot be downgraded",
-            Self::ForeignObject { .. } => "rename that object, or use a separate database for litepost",
-            Self::SchemaDamaged { .. } => "run `litepost migrate` to repair it, or restore a backup",
-            Self::BadState { .. } => "restore a backup, and do not edit litepost's state tables",
+            Self::SchemaOlder { .. } => {
+                hint!("upgrade any litepost library older than 0.1.2, then run `litepost migrate`")
+            }
+            Self::SchemaNewer { .. } => hint!("upgrade litepost; the outbox cannot be downgraded"),
+            Self::ForeignObject { .. } => hint!("rename that object, or use a separate database for litepost"),
+            Self::SchemaDamaged { .. } => hint!("run `litepost migrate` to repair it, or restore a backup"),
+            Self::BadState { .. } => hint!("restore a backup, and do not edit litepost's state tables"),
             Self::LaneCount { .. } | Self::LaneOrdering { .. } | Self::LanePriority { .. } => {
-                "restart all relays with the configuration that should apply, also after a rollback"
+                hint!("restart all relays with the configuration that should apply, also after a rollback")
             }
-            Self::UnknownLane { .. } => "start the relay once to register this destination",
+            Self::UnknownLane { .. } => hint!("start the relay once to register this destination"),
             Self::UnknownDestination { .. } => {
-                "check the name (app.name), or start the relay once to register a new destination"
+                hint!("check the name (app.name), or start the relay once to register a new destination")
             }
             Self::LaneHeld { .. } => {
-                "allow more time with --wait, stop that relay, or take the lane with --force (in-flight events may be \
+                hint!(
+                    "allow more time with --wait, stop that relay, or take the lane with --force (in-flight events may be \
                  duplicated)"
+                )
             }
-            Self::Refused { way_out: hint, .. } => hint,
+            Self::Refused { way_out, .. } => way_out.clone(),
             Self::EventMissing { .. } => {
-                "run `litepost verify` to list the missing events; they were deleted by bypassing litepost's triggers"
+                hint!(
+                    "run `litepost verify` to list the missing events; they were deleted by bypassing litepost's triggers"
+                )
             }
-            Self::CursorBack { .. } => "report this as a bug; nothing was written",
-            Self::ServerChanged => "a running relay resumes by itself; otherwise try again",
+            Self::CursorBack { .. } => hint!("report this as a bug; nothing was written"),
+            Self::ServerChanged => hint!("a running relay resumes by itself; otherwise try again"),
             Self::Restored { .. } => {
-                "put the original database back, run `litepost adopt` to deliver this copy's pending events \
+                hint!(
+                    "put the original database back, run `litepost adopt` to deliver this copy's pending events \
                  (duplicates are possible), or run `litepost fast-forward` to mark them delivered without sending \
                  them"
+                )
             }
             Self::CopiedFile { .. } => {
-                "put the original database back, or stop its relay and use this copy: run `litepost adopt` to deliver \
+                hint!(
+                    "put the original database back, or stop its relay and use this copy: run `litepost adopt` to deliver \
                  the pending events (duplicates are possible), or `litepost fast-forward` to mark them delivered \
                  without sending them; `on_copy` in the configuration decides this beforehand"
+                )
             }
-            Self::NotThere { .. } => "give a position in that range, or omit it to use the end of the log",
-            Self::BadSetting { .. } => "correct the setting",
-            Self::Busy { .. } => "end the long-running transaction in the other program, then retry",
-            Self::DiskFull { .. } => "free disk space; no events are lost, and the relay resumes automatically",
-            Self::ReadOnly { .. } => "check the permissions of the file and of its directory",
-            Self::Io { .. } => "check the disk and the system log",
+            Self::NotThere { .. } => hint!("give a position in that range, or omit it to use the end of the log"),
+            Self::BadSetting { .. } => hint!("correct the setting"),
+            Self::Busy { .. } => hint!("end the long-running transaction in the other program, then retry"),
+            Self::DiskFull { .. } => hint!("free disk space; no events are lost, and the relay resumes automatically"),
+            Self::ReadOnly { .. } => hint!("check the permissions of the file and of its directory"),
+            Self::Io { .. } => hint!("check the disk and the system log"),
             Self::Corrupt { .. } => {
-                "run `PRAGMA integrity_check` and restore a backup; see https://sqlite.org/howtocorrupt.html"
+                hint!("run `PRAGMA integrity_check` and restore a backup; see https://sqlite.org/howtocorrupt.html")
             }
-            Self::Sqlite { .. } => "see https://sqlite.org/rescode.html for the code",
-            Self::Unavailable { .. } => "check the database URL, and that the server is running and accepts writes",
+            Self::Sqlite { .. } => hint!("see https://sqlite.org/rescode.html for the code"),
+            Self::Unavailable { .. } => {
+                hint!("check the database URL, and that the server is running and accepts writes")
+            }
             Self::Locked { .. } => {
-                "wait for that session, such as a migration or VACUUM FULL, or find it in pg_locks and end it"
+                hint!("wait for that session, such as a migration or VACUUM FULL, or find it in pg_locks and end it")
             }
-            Self::Server { .. } => "check the role's privileges and the server's log",
+            Self::Server { .. } => hint!("check the role's privileges and the server's log"),
         }
     }
 
-    /// The [hint](Self::hint) for an operation on `destination`, with that name in the commands that it suggests.
-    pub fn hint_for(&self, destination: &str) -> String {
-        Remedy::from_hint(self.hint()).map_or_else(|| self.hint().to_owned(), |remedy| remedy.hint_for(destination))
+    /// The message with the hint in brackets, as logs and a lane's state show it.
+    pub fn explain(&self) -> Hint {
+        let hint = self.hint();
+        if hint.is_empty() { self.into() } else { hint!("{} ({hint})", self) }
+    }
+
+    /// A [refusal](Self::Refused).
+    pub fn refused(message: impl Into<String>, way_out: impl Into<Hint>) -> Self {
+        Self::Refused { message: message.into(), way_out: way_out.into() }
     }
 
     /// Whether the database, or its selected schema, has no litepost tables.

@@ -14,6 +14,7 @@ pub(crate) use self::assess::{HealthAssessor, HealthEvidence, find_problems};
 pub use self::blocked::BlockedCounts;
 pub use self::finding::HealthFinding;
 pub use self::full::ReachedLimit;
+use crate::LaneError;
 use crate::operations::PauseRecord;
 use crate::status::DestinationCondition;
 
@@ -44,7 +45,7 @@ pub enum HealthProblem {
     /// The log has a gap, or the destination's records contradict the outbox.
     Stopped {
         /// The relay's message.
-        error: String,
+        error: LaneError,
     },
     /// The outbox's disk is full, so the application cannot write.
     DiskFull,
@@ -63,7 +64,7 @@ pub enum HealthProblem {
     /// The destination cannot be used.
     Unavailable {
         /// Its error.
-        error: String,
+        error: LaneError,
     },
     /// Keys wait for an operator after a dead letter.
     Held {
@@ -123,7 +124,7 @@ pub enum HealthProblem {
     /// The destination was unavailable when the outbox was closed, and nothing has been due since.
     PastOutage {
         /// Its error at that time.
-        error: String,
+        error: LaneError,
     },
     /// Blocked events postpone the configured `ordering` or `priority`.
     OrderPostponed,

@@ -19,8 +19,6 @@ mod error;
 pub mod failpoint;
 pub mod future_start;
 pub mod health;
-#[doc(hidden)]
-pub mod hints;
 mod holder;
 #[doc(hidden)]
 pub mod horizon;
@@ -44,7 +42,6 @@ pub mod postgres_settings;
 pub mod quote;
 pub mod receipts;
 pub mod relays;
-mod remedy;
 #[doc(hidden)]
 pub mod retention;
 pub mod routing;
@@ -53,6 +50,7 @@ pub mod snapshot;
 mod state;
 pub mod status;
 mod store;
+pub mod stored_error;
 #[doc(hidden)]
 pub mod text;
 pub mod transfer;
@@ -65,4 +63,5 @@ pub use error::StoreError;
 pub use snapshot::{Snapshot, StoreReader};
 pub use state::StoredState;
 pub use store::Store;
+pub use stored_error::LaneError;
 pub use value::StoredValue;

@@ -9,19 +9,19 @@ mod signature;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use litepost_core::{DeliveryStop, Millis, Seq};
+use litepost_core::{Millis, Seq};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 pub use self::names::{FormerName, LedgerWatermark, NameTakeover};
 pub(crate) use self::names::{forget_names, record_rename, was_name_of_other};
 pub use self::signature::{AdoptionSignature, UnknownEpochs};
-use crate::StoredState;
 use crate::admin::KeyFilter;
 use crate::ledger::EpochCarryover;
 use crate::meta;
 use crate::routing;
 use crate::snapshot::{Cursor, Snapshot};
+use crate::{LaneError, StoredState};
 use crate::{StoreError, clock};
 
 /// Older forks are forgotten.
@@ -232,8 +232,8 @@ pub fn disputed_epoch(store: &dyn StoredState) -> Result<i64, StoreError> {
 
 /// A lane's stop, if an adoption ends it.
 #[must_use]
-pub fn dispute_of(lane: &Cursor) -> Option<DeliveryStop<'_>> {
-    lane.stop().filter(|stop| stop.reason.ends_with_adoption())
+pub fn dispute_of(lane: &Cursor) -> Option<LaneError> {
+    lane.error().filter(|error| error.stop.as_ref().is_some_and(|stop| stop.reason.ends_with_adoption()))
 }
 
 /// Raises [`disputed_epoch`] to `epoch`.

@@ -2,7 +2,7 @@
 
 mod find;
 
-use litepost_core::{Event, Millis, Ordering, OrderingGroup, OrderingGroupKind, Seq};
+use litepost_core::{Event, HintScope, Millis, Ordering, OrderingGroup, OrderingGroupKind, Seq};
 use serde::Serialize;
 
 use crate::dead::DeadSummary;
@@ -10,7 +10,7 @@ use crate::lanes::DestinationFilter;
 use crate::routing::undelivered::{self, UndeliveredReason};
 use crate::routing::{FilterChange, has_taken};
 use crate::snapshot::first_event_at_or_after;
-use crate::{Snapshot, StoreError};
+use crate::{LaneError, Snapshot, StoreError};
 
 /// How the event was found.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -157,18 +157,19 @@ pub fn locate(
     snapshot: &dyn Snapshot,
     id: &str,
     filters: &[DestinationFilter],
+    scope: &HintScope,
     mut report_progress: impl FnMut(i64, i64),
 ) -> Result<EventStatus, StoreError> {
     let (seq, lookup_method, rows_read) = find::find_position(snapshot, id, &mut report_progress)?;
     if let Some(seq) = seq {
         let seq = find::follow_rescheduling(snapshot, id, seq)?;
-        let status = locate_at(snapshot, seq, filters)?.ok_or(StoreError::EventMissing { seq })?;
+        let status = locate_at(snapshot, seq, filters, scope)?.ok_or(StoreError::EventMissing { seq })?;
         return Ok(EventStatus { found: lookup_method, rows_read, ..status });
     }
 
     // A pruned event may survive as a dead letter.
     if let Some(dead_id) = snapshot.newest_dead_of(id)?
-        && let Some(status) = status_from_dead_letter(snapshot, dead_id, filters)?
+        && let Some(status) = status_from_dead_letter(snapshot, dead_id, filters, scope)?
     {
         return Ok(EventStatus { rows_read, ..status });
     }
@@ -192,11 +193,12 @@ pub fn locate_at(
     snapshot: &dyn Snapshot,
     seq: Seq,
     filters: &[DestinationFilter],
+    scope: &HintScope,
 ) -> Result<Option<EventStatus>, StoreError> {
     if let Some(event) = first_event_at_or_after(snapshot, seq)?.filter(|event| event.seq == seq) {
         let may_be_stored = true;
         return Ok(Some(EventStatus {
-            destinations: destination_statuses(snapshot, &event.id, seq, may_be_stored, filters)?,
+            destinations: destination_statuses(snapshot, &event.id, seq, may_be_stored, filters, scope)?,
             id: event.id,
             found: LookupMethod::ByScan,
             rows_read: 0,
@@ -210,7 +212,7 @@ pub fn locate_at(
 
     for destination in crate::operations::destinations(snapshot)? {
         if let Some(letter) = snapshot.dead_letters_at(&destination, seq)?.pop() {
-            return status_from_dead_letter(snapshot, letter.dead_id, filters);
+            return status_from_dead_letter(snapshot, letter.dead_id, filters, scope);
         }
     }
     Ok(None)
@@ -225,7 +227,7 @@ pub fn is_pending(snapshot: &dyn Snapshot, destination: &str, id: &str, seq: Seq
 
     let may_be_stored = true;
     let filter = None;
-    let state = delivery_state(snapshot, destination, id, seq, may_be_stored, filter)?;
+    let state = delivery_state(snapshot, destination, id, seq, may_be_stored, filter, &HintScope::default())?;
     Ok(matches!(state, DeliveryState::Pending { .. } | DeliveryState::Blocked { .. }))
 }
 
@@ -234,6 +236,7 @@ fn status_from_dead_letter(
     snapshot: &dyn Snapshot,
     dead_id: i64,
     filters: &[DestinationFilter],
+    scope: &HintScope,
 ) -> Result<Option<EventStatus>, StoreError> {
     let max_payload_bytes = 0;
     let Some((letter, _)) = snapshot.dead_letter(dead_id, max_payload_bytes)? else { return Ok(None) };
@@ -241,7 +244,7 @@ fn status_from_dead_letter(
 
     let may_be_stored = false;
     Ok(Some(EventStatus {
-        destinations: destination_statuses(snapshot, &id, seq, may_be_stored, filters)?,
+        destinations: destination_statuses(snapshot, &id, seq, may_be_stored, filters, scope)?,
         id,
         found: LookupMethod::AmongDead,
         rows_read: 0,
@@ -261,6 +264,7 @@ fn destination_statuses(
     seq: Seq,
     may_be_stored: bool,
     filters: &[DestinationFilter],
+    scope: &HintScope,
 ) -> Result<Vec<StatusAtDestination>, StoreError> {
     let mut registered_destinations: Vec<String> =
         snapshot.cursors()?.into_iter().map(|cursor| cursor.destination).collect();
@@ -269,7 +273,7 @@ fn destination_statuses(
     let mut statuses = Vec::new();
     for destination in registered_destinations {
         let filter = filters.iter().find(|filter| filter.destination == destination);
-        let state = delivery_state(snapshot, &destination, id, seq, may_be_stored, filter)?;
+        let state = delivery_state(snapshot, &destination, id, seq, may_be_stored, filter, scope)?;
         statuses.push(StatusAtDestination { destination, state });
     }
 
@@ -303,10 +307,11 @@ fn delivery_state(
     seq: Seq,
     may_be_stored: bool,
     filter: Option<&DestinationFilter>,
+    scope: &HintScope,
 ) -> Result<DeliveryState, StoreError> {
     let read_state_of_copy = |copy_seq| {
         let copy_may_be_stored = true;
-        delivery_state(snapshot, destination, id, copy_seq, copy_may_be_stored, filter)
+        delivery_state(snapshot, destination, id, copy_seq, copy_may_be_stored, filter, scope)
     };
 
     let newest_letter = snapshot.dead_letters_at(destination, seq)?.into_iter().rfind(|letter| letter.id == id);
@@ -314,7 +319,7 @@ fn delivery_state(
     let Some(letter) = newest_letter.filter(|letter| letter.replayed_as != Some(seq)) else {
         return match find_replacement(snapshot, destination, id, seq)? {
             Some(copy_seq) => read_state_of_copy(copy_seq),
-            None => state_in_lane(snapshot, destination, seq, may_be_stored, filter),
+            None => state_in_lane(snapshot, destination, seq, may_be_stored, filter, scope),
         };
     };
 
@@ -368,6 +373,7 @@ fn state_in_lane(
     seq: Seq,
     may_be_stored: bool,
     filter: Option<&DestinationFilter>,
+    scope: &HintScope,
 ) -> Result<DeliveryState, StoreError> {
     let event = if may_be_stored { snapshot.event(seq)? } else { None };
     let event = event.as_deref();
@@ -383,7 +389,7 @@ fn state_in_lane(
         // The lane has passed every position up to its cursor (`acked`), and some later ones (`acked_above`).
         let is_pending = seq > lane_state.acked && !lane_state.acked_above.contains(seq);
         if is_pending {
-            let error = crate::breaker::message(cursor_row.state_error.as_deref());
+            let error = cursor_row.state_error.as_deref().map(|error| LaneError::decode(error).render(scope));
             let earlier_positions = seq.0 - lane_state.acked.0 - 1;
             return Ok(apply_filter(DeliveryState::Pending { before_it: earlier_positions, error }));
         }
@@ -401,7 +407,7 @@ fn state_in_lane(
                 why: row.state.as_str().into(),
                 first: row.first,
                 attempts: row.attempts,
-                error: crate::dead::without_traceback(row.error.clone()),
+                error: row.error.as_ref().map(|error| error.message.clone()),
                 next_attempt: row.next_attempt,
             }));
         }

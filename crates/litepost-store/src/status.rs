@@ -11,7 +11,7 @@ pub use crate::health::ProcessLivenessCache;
 use crate::health::{HealthEvidence, HealthProblem};
 use crate::operations::PauseRecord;
 use crate::snapshot::{Cursor, TopicCount};
-use crate::{Snapshot, StoreError};
+use crate::{LaneError, Snapshot, StoreError};
 
 /// How many events are read to count the backlog of lanes at different positions.
 const SAMPLE_EVENTS: i64 = 1_000;
@@ -118,7 +118,8 @@ pub struct DestinationStatus {
     #[serde(skip)]
     pub problems: Vec<HealthProblem>,
     /// The reason for `state`.
-    pub error: Option<String>,
+    #[serde(skip)]
+    pub error: Option<LaneError>,
     /// When `state` began, in milliseconds since the Unix epoch.
     pub state_since: Option<Millis>,
     /// Events confirmed by the destination so far.

@@ -1,5 +1,7 @@
 //! Formats numbers, ages and arguments for messages.
 
+pub use litepost_core::quoted;
+
 /// A number and the words that agree with it: `1 key is`, `2 keys are`.
 pub fn agreeing(number: impl std::fmt::Display, singular: &str, plural: &str) -> String {
     let number = number.to_string();
@@ -24,32 +26,6 @@ pub fn size(bytes: impl Into<i128>) -> String {
         bytes @ 10_240..10_485_760 => format!("{} KiB", bytes >> 10),
         bytes @ 10_485_760..10_737_418_240 => format!("{} MiB", bytes >> 20),
         bytes => format!("{} GiB", bytes >> 30),
-    }
-}
-
-/// Quotes `text` for a POSIX shell, if it needs it.
-pub fn quoted(text: &str) -> String {
-    let is_safe_unquoted = !text.is_empty() && text.chars().all(|c| c.is_alphanumeric() || "/._-+:@".contains(c));
-    if is_safe_unquoted {
-        return text.to_owned();
-    }
-
-    let escaped_text: String = text.chars().map(quote_character).collect();
-    format!("'{escaped_text}'")
-}
-
-/// Escapes a character for use within a shell's single quotes. litepost does not print control and bidirectional
-/// characters as they are, so the shell must produce them from octal escapes in `$'…'`.
-fn quote_character(character: char) -> String {
-    let is_bidirectional =
-        matches!(character, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
-    if character.is_control() || is_bidirectional {
-        let escapes: Vec<String> = character.to_string().bytes().map(|byte| format!("\\{byte:03o}")).collect();
-        format!("'$'{}''", escapes.concat())
-    } else if character == '\'' {
-        r"'\''".to_owned()
-    } else {
-        character.to_string()
     }
 }
 

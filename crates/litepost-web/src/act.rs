@@ -65,7 +65,7 @@ pub(crate) async fn perform(
         Ok(with_warnings(response, warnings))
     };
     match tokio::task::spawn_blocking(work).await {
-        Ok(done) => done,
+        Ok(done) => done.map_err(|error: ApiError| error.in_scope(source.hint_scope(&sources))),
         Err(error) => Err(ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string(), "report this as a bug")),
     }
 }

@@ -9,6 +9,7 @@ use axum::extract::{FromRequestParts, Path, Query};
 use axum::http::StatusCode;
 use axum::http::request::Parts;
 use axum::response::{IntoResponse, Response};
+use litepost_core::{Hint, HintScope};
 use litepost_store::StoreError;
 use litepost_store::operations::OperationError;
 use serde::de::DeserializeOwned;
@@ -58,14 +59,20 @@ impl WebError {
 pub(crate) struct ApiError {
     pub(crate) status: StatusCode,
     pub(crate) message: String,
-    pub(crate) hint: String,
+    pub(crate) hint: Hint,
+    /// That of the outbox that the request is about.
+    pub(crate) scope: Box<HintScope>,
     /// Whether the cause is that the outbox does not exist yet.
     pub(crate) is_not_created: bool,
 }
 
 impl ApiError {
-    pub(crate) fn new(status: StatusCode, message: impl Into<String>, hint: impl Into<String>) -> Self {
-        Self { status, message: message.into(), hint: hint.into(), is_not_created: false }
+    pub(crate) fn new(status: StatusCode, message: impl Into<String>, hint: impl Into<Hint>) -> Self {
+        Self { status, message: message.into(), hint: hint.into(), scope: Box::default(), is_not_created: false }
+    }
+
+    pub(crate) fn in_scope(self, scope: HintScope) -> Self {
+        Self { scope: Box::new(scope), ..self }
     }
 
     pub(crate) fn not_found(message: impl Into<String>) -> Self {
@@ -82,6 +89,8 @@ impl From<StoreError> for ApiError {
             | StoreError::Missing { .. } => StatusCode::NOT_FOUND,
             // The file is not in the state that the operation needs, and an operator can change that.
             StoreError::Refused { .. }
+            | StoreError::Postponed { .. }
+            | StoreError::StaleLink { .. }
             | StoreError::LaneHeld { .. }
             | StoreError::LaneCount { .. }
             | StoreError::LaneOrdering { .. }
@@ -120,7 +129,7 @@ impl From<OperationError> for ApiError {
 
 impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
-        let body = serde_json::json!({ "error": self.message, "hint": self.hint });
+        let body = serde_json::json!({ "error": self.message, "hint": self.hint.render(&self.scope) });
         (self.status, Json(body)).into_response()
     }
 }

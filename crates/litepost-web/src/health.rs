@@ -8,6 +8,7 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
+use litepost_core::HintScope;
 use litepost_store::health::{HealthFinding, Severity};
 
 use crate::auth::Access;
@@ -35,7 +36,7 @@ pub(crate) async fn ready(State(admin): State<Arc<AdminState>>, Extension(access
 
 /// Why delivery does not move, one line each.
 pub(crate) fn trouble(files: &[OutboxStatus], freshness_ms: i64) -> Vec<String> {
-    reasons(files, freshness_ms, |finding| Some(finding.to_string()))
+    reasons(files, freshness_ms, |finding, scope| Some(finding.render(scope).to_string()))
 }
 
 /// The first reason, for the log.
@@ -44,11 +45,15 @@ pub(crate) fn loggable_reason(files: &[OutboxStatus], freshness_ms: i64) -> Opti
 }
 
 /// It has no cause, because a destination's error may quote a payload.
-fn summary_of_error(finding: &HealthFinding) -> Option<String> {
+fn summary_of_error(finding: &HealthFinding, _: &HintScope) -> Option<String> {
     (finding.severity == Severity::Error).then(|| finding.summary.clone())
 }
 
-fn reasons(files: &[OutboxStatus], freshness_ms: i64, show: impl Fn(&HealthFinding) -> Option<String>) -> Vec<String> {
+fn reasons(
+    files: &[OutboxStatus],
+    freshness_ms: i64,
+    show: impl Fn(&HealthFinding, &HintScope) -> Option<String>,
+) -> Vec<String> {
     let mut found = Vec::new();
     for file in files {
         if let Some(error) = &file.error {
@@ -61,7 +66,7 @@ fn reasons(files: &[OutboxStatus], freshness_ms: i64, show: impl Fn(&HealthFindi
                 found.extend(
                     findings
                         .iter()
-                        .filter_map(&show)
+                        .filter_map(|finding| show(finding, &file.hint_scope))
                         .map(|text| format!("{}: {text}", file.label(&destination.destination))),
                 );
             }

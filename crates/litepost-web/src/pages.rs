@@ -96,7 +96,7 @@ impl IntoResponse for ErrorPage {
             title,
             &html! {
                 p role="alert" class="notice bad" { (self.0.message) }
-                @if !self.0.hint.is_empty() { p { (code_spans::render_with_code(&self.0.hint)) } }
+                @if !self.0.hint.is_empty() { p { (code_spans::render_with_code(&self.0.hint, &self.0.scope)) } }
             },
         );
         (self.0.status, body).into_response()

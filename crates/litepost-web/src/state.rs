@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use axum::http::StatusCode;
 use litepost::connection::{self, AccessMode};
+use litepost_core::{DbDirTest, HintScope};
 use litepost_relay::recurring::RecurringEvent;
 use litepost_relay::relay::{DestinationConfig, SourceConfig};
 use litepost_relay::replica::ReplicaProgress;
@@ -17,7 +18,6 @@ use litepost_store::aside::AsideSummary;
 use litepost_store::clock::wall;
 use litepost_store::dead::DeadCount;
 use litepost_store::health::{BlockedCounts, HealthFinding, Severity};
-use litepost_store::hints;
 use litepost_store::lanes::DestinationFilter;
 use litepost_store::status::{DestinationStatus, FileStatus, ProcessLivenessCache};
 use litepost_store::{Snapshot, Store, StoreError};
@@ -100,6 +100,17 @@ impl ServedOutbox {
         self.destinations.iter().any(|name| **name == *destination)
     }
 
+    /// The scope of the commands that concern this outbox, which is one of `all_outboxes`.
+    pub(crate) fn hint_scope(&self, all_outboxes: &[Self]) -> HintScope {
+        let is_table = self.is_table;
+        HintScope {
+            has_several_outboxes: all_outboxes.len() > 1 || self.is_tenant,
+            outbox: Some(self.location.to_string()),
+            is_in_db_dir: Some(DbDirTest(Arc::new(move |_| is_table))),
+            ..HintScope::default()
+        }
+    }
+
     pub(crate) fn store(&self) -> Box<dyn Store> {
         self.location.store()
     }
@@ -142,7 +153,6 @@ pub(crate) struct ReplicaStatus {
 
 /// The status of one file, or why there is none.
 #[derive(Clone, Debug, Default, Serialize)]
-#[allow(clippy::struct_excessive_bools, reason = "they are independent facts")]
 pub(crate) struct OutboxStatus {
     pub(crate) database: String,
     #[serde(flatten)]
@@ -174,14 +184,11 @@ pub(crate) struct OutboxStatus {
     pub(crate) replicated_by: Vec<String>,
     #[serde(skip)]
     pub(crate) is_tenant: bool,
-    #[serde(skip)]
-    pub(crate) is_table: bool,
     /// See [`ServedOutbox::calling`].
     #[serde(skip)]
     pub(crate) calling: Arc<[Arc<str>]>,
-    /// Whether a command needs `--database` to act on this file alone.
     #[serde(skip)]
-    pub(crate) is_one_of_several: bool,
+    pub(crate) hint_scope: HintScope,
     /// Only from [`statuses_with_dead_letters`].
     #[serde(skip)]
     pub(crate) dead: Vec<DeadCount>,
@@ -195,9 +202,6 @@ impl OutboxStatus {
         let (now, is_ours) = (wall(), |name: &str| source.delivers_to(name));
         let mut status = reading.recorded.status(now, holders);
         status.destinations.retain(|found| is_ours(&found.destination));
-        for error in status.destinations.iter_mut().filter_map(|found| found.error.as_mut()) {
-            *error = self.restrict_hint(error);
-        }
         self.status = Some(status);
 
         self.unregistered = reading.recorded.unregistered(now, holders);
@@ -243,27 +247,17 @@ impl OutboxStatus {
         let blocked_counts = self.blocked_counts(&found.destination);
         let findings =
             problems.iter().map(|problem| HealthFinding::of_counted(problem, &found.destination, &blocked_counts));
-        findings
-            .filter(|finding| finding.severity > Severity::Notice)
-            .map(|finding| self.restrict_commands(finding))
-            .collect()
+        findings.filter(|finding| finding.severity > Severity::Notice).collect()
     }
 
-    fn restrict_commands(&self, mut finding: HealthFinding) -> HealthFinding {
-        finding.cause = finding.cause.map(|cause| self.restrict_hint(&cause));
-        finding.next_step = self.restrict_hint(&finding.next_step);
-        finding
-    }
-
-    /// Adds this file to the commands in `text` that need it.
-    fn restrict_hint(&self, text: &str) -> String {
-        if !self.is_one_of_several {
-            text.to_owned()
-        } else if self.is_table {
-            hints::for_table(text, &self.database)
-        } else {
-            hints::for_file(text, &self.database)
+    /// The status as the API has it.
+    pub(crate) fn to_json(&self) -> serde_json::Value {
+        let mut document = serde_json::json!(self);
+        for (index, destination) in self.status.iter().flat_map(|status| &status.destinations).enumerate() {
+            let error = destination.error.as_ref().map(|error| error.render(&self.hint_scope));
+            document["destinations"][index]["error"] = error.into();
         }
+        document
     }
 }
 
@@ -325,7 +319,7 @@ pub(crate) async fn read<T: Send + 'static>(
     };
     let store = source.store();
     match tokio::task::spawn_blocking(move || store.read(work)).await {
-        Ok(done) => Ok(done?),
+        Ok(done) => done.map_err(|error| ApiError::from(error).in_scope(source.hint_scope(&sources))),
         Err(error) => Err(ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string(), "report this as a bug")),
     }
 }
@@ -343,9 +337,8 @@ fn read_status(
         freshness_ms: Arc::clone(&source.freshness_ms),
         replicated_by: replicas.map(|routing| routing.destination.clone()).collect(),
         is_tenant: source.is_tenant,
-        is_table: source.is_table,
         calling: Arc::clone(&source.calling),
-        is_one_of_several: source.location.file().is_some() && (shown.sources().len() > 1 || source.is_tenant),
+        hint_scope: source.hint_scope(&shown.sources()),
         ..OutboxStatus::default()
     };
     // A file that is not delivered from any more is nobody's trouble.

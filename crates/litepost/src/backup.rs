@@ -50,7 +50,7 @@ pub fn backup(from: impl AsRef<Path>, to: impl AsRef<Path>, replace: bool) -> Re
     free_name(to, replace)?;
     if platform::file_id(to).is_ok_and(|id| platform::file_id(from).ok() == Some(id)) {
         let message = format!("{} is the database itself", to.display());
-        return Err(StoreError::Refused { message, way_out: "choose a different path" });
+        return Err(StoreError::refused(message, "choose a different path"));
     }
     // A former backup that cannot be written, or is none, is replaced all the same: by another file.
     if to.exists()
@@ -134,16 +134,16 @@ fn upgrade(copy: &Path) -> Result<(), StoreError> {
 
 fn free_name(to: &Path, replace: bool) -> Result<(), StoreError> {
     if to.exists() && !replace {
-        return Err(StoreError::Refused {
-            message: format!("{} already exists", to.display()),
-            way_out: "choose a different path, or pass --replace",
-        });
+        return Err(StoreError::refused(
+            format!("{} already exists", to.display()),
+            "choose a different path, or pass --replace",
+        ));
     }
     match to.parent().filter(|folder| !folder.as_os_str().is_empty() && !folder.is_dir()) {
-        Some(folder) => Err(StoreError::Refused {
-            message: format!("{} is not a directory", folder.display()),
-            way_out: "create the directory, or choose a different path",
-        }),
+        Some(folder) => Err(StoreError::refused(
+            format!("{} is not a directory", folder.display()),
+            "create the directory, or choose a different path",
+        )),
         None => Ok(()),
     }
 }
@@ -171,10 +171,10 @@ fn alone(path: &Path) -> Result<RestoreTarget, StoreError> {
         .doing("locking the file to be replaced");
     match taken {
         Err(StoreError::Busy { .. }) => {
-            return Err(StoreError::Refused {
-                message: format!("{} is open in another program", path.display()),
-                way_out: "stop the application and the relay first",
-            });
+            return Err(StoreError::refused(
+                format!("{} is open in another program", path.display()),
+                "stop the application and the relay first",
+            ));
         }
         Err(StoreError::Corrupt { .. }) => return Ok(RestoreTarget::default()),
         other => other?,

@@ -3,6 +3,8 @@
 //!
 //! Invariant: no variant carries anything of the event's payload.
 
+use litepost_core::{Hint, hint};
+
 use crate::fault::SqliteErrorKind;
 
 /// Why an event was not written. When [`crate::enqueue()`] returns it, nothing of the event is in the transaction.
@@ -171,46 +173,58 @@ impl EnqueueError {
     }
 
     /// What to do about it.
-    pub fn hint(&self) -> &'static str {
+    pub fn hint(&self) -> Hint {
         match self {
             Self::Full { .. } | Self::FullOfBytes { .. } => {
-                "slow down or shed load; check `litepost status` for a destination that is down"
+                hint!("slow down or shed load; check `litepost status` for a destination that is down")
             }
             Self::DuplicateVersion => {
-                "reload the aggregate and retry the transaction with the next version, or let litepost assign the \
+                hint!(
+                    "reload the aggregate and retry the transaction with the next version, or let litepost assign the \
                  version"
+                )
             }
-            Self::BadVersion => "set .key(…) and count versions from 1",
-            Self::BadTopic | Self::ReservedTopic => "give the event a topic such as \"orders\"",
-            Self::BadPayload => "serialise the value before it is enqueued",
-            Self::BadHeaders => "pass headers as name and value pairs",
-            Self::Refused { .. } => "see docs/write-events/sql-contract.md for what each column accepts",
-            Self::NoTransaction => "roll back and retry the whole business transaction",
+            Self::BadVersion => hint!("set .key(…) and count versions from 1"),
+            Self::BadTopic | Self::ReservedTopic => hint!("give the event a topic such as \"orders\""),
+            Self::BadPayload => hint!("serialise the value before it is enqueued"),
+            Self::BadHeaders => hint!("pass headers as name and value pairs"),
+            Self::Refused { .. } => hint!("see docs/write-events/sql-contract.md for what each column accepts"),
+            Self::NoTransaction => hint!("roll back and retry the whole business transaction"),
             Self::NotMigrated => {
-                "run `litepost migrate`, or litepost::schema::migrate; if the outbox is in another PostgreSQL schema, add \
+                hint!(
+                    "run `litepost migrate`, or litepost::schema::migrate; if the outbox is in another PostgreSQL schema, add \
                  that to the connection's search_path instead"
+                )
             }
-            Self::CancelNotMigrated => "upgrade every relay, then run `litepost migrate`",
-            Self::TooBig => "store the body elsewhere and send a reference to it",
-            Self::DiskFull => "free disk space, then retry the whole business transaction",
-            Self::Busy => "keep write transactions short, or raise busy_timeout; then retry the whole transaction",
-            Self::StaleSnapshot => "begin write transactions with BEGIN IMMEDIATE; then retry the whole transaction",
+            Self::CancelNotMigrated => hint!("upgrade every relay, then run `litepost migrate`"),
+            Self::TooBig => hint!("store the body elsewhere and send a reference to it"),
+            Self::DiskFull => hint!("free disk space, then retry the whole business transaction"),
+            Self::Busy => {
+                hint!("keep write transactions short, or raise busy_timeout; then retry the whole transaction")
+            }
+            Self::StaleSnapshot => {
+                hint!("begin write transactions with BEGIN IMMEDIATE; then retry the whole transaction")
+            }
             Self::ReadOnly => {
-                "check the permissions of the file and its directory, and that the connection is not read-only"
+                hint!("check the permissions of the file and its directory, and that the connection is not read-only")
             }
-            Self::CannotOpen { .. } => "make the database's directory writable",
-            Self::Io { .. } => "check the disk and the system log; then retry the whole business transaction",
+            Self::CannotOpen { .. } => hint!("make the database's directory writable"),
+            Self::Io { .. } => hint!("check the disk and the system log; then retry the whole business transaction"),
             Self::Corrupt { .. } => {
-                "run `PRAGMA integrity_check` and restore a backup; see https://sqlite.org/howtocorrupt.html"
+                hint!("run `PRAGMA integrity_check` and restore a backup; see https://sqlite.org/howtocorrupt.html")
             }
             Self::NotSynced { .. } => {
-                "check the disk and the system log; before retrying, check whether the event exists (by its id, if \
+                hint!(
+                    "check the disk and the system log; before retrying, check whether the event exists (by its id, if \
                  you set one)"
+                )
             }
-            Self::WriterStopped => "look up the event by its id before enqueueing it again",
-            Self::Sqlite { .. } => "see https://sqlite.org/rescode.html for the code",
-            Self::Postgres { .. } if self.is_transient() => "roll back and retry the whole business transaction",
-            Self::Postgres { .. } => "roll back, then check the event and the role's privileges on litepost_outbox",
+            Self::WriterStopped => hint!("look up the event by its id before enqueueing it again"),
+            Self::Sqlite { .. } => hint!("see https://sqlite.org/rescode.html for the code"),
+            Self::Postgres { .. } if self.is_transient() => hint!("roll back and retry the whole business transaction"),
+            Self::Postgres { .. } => {
+                hint!("roll back, then check the event and the role's privileges on litepost_outbox")
+            }
         }
     }
 

@@ -3,7 +3,7 @@
 //! Invariants: nothing can be written between the first row read and [`OutboxExport::close`]; a closed file refuses events and
 //! relays until its two triggers are dropped.
 
-use litepost_core::{INTERNAL_TOPIC_PREFIX, Seq, change};
+use litepost_core::{INTERNAL_TOPIC_PREFIX, Seq, change, hint};
 use litepost_store::StoredValue;
 use litepost_store::meta;
 use litepost_store::transfer::{TABLES, TransferredRow};
@@ -51,7 +51,7 @@ pub fn require_open(connection: &Connection) -> Result<(), StoreError> {
     } else {
         ("this outbox has moved to PostgreSQL", "set `database` to the URL that the cutover was given")
     };
-    Err(StoreError::Refused { message: message.into(), way_out })
+    Err(StoreError::refused(message, way_out))
 }
 
 /// Whether an application has ever written an event to the outbox.
@@ -86,10 +86,10 @@ impl<'a> OutboxExport<'a> {
 
         let has_unimported_rows = crate::sqloutbox::newest_waiting(&tx)? > 0;
         if has_unimported_rows {
-            return Err(StoreError::Refused {
-                message: "sqloutbox's queue has rows that are not imported".into(),
-                way_out: "run `litepost run --until-idle` first",
-            });
+            return Err(StoreError::refused(
+                "sqloutbox's queue has rows that are not imported",
+                hint!("run `litepost run --until-idle` first"),
+            ));
         }
         Ok(Self(tx))
     }

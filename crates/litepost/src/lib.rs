@@ -81,6 +81,7 @@ mod value;
 pub use contract::Enqueued;
 pub use enqueue_error::EnqueueError;
 pub use event::{NewEvent, NewPayload};
+pub use litepost_core::{Hint, HintScope};
 #[doc(hidden)]
 pub use litepost_store::failpoint;
 pub use litepost_store::{Cancellation, StoreError};

@@ -22,10 +22,10 @@ pub fn is_postgres(name: &Path) -> bool {
 #[doc(hidden)]
 #[must_use]
 pub fn needs_sqlite() -> crate::StoreError {
-    crate::StoreError::Refused {
-        message: "this needs a SQLite database, and does not work with an outbox in PostgreSQL".into(),
-        way_out: "see \"SQLite only\" in docs/write-events/outbox-in-postgresql.md for alternatives",
-    }
+    crate::StoreError::refused(
+        "this needs a SQLite database, and does not work with an outbox in PostgreSQL",
+        "see \"SQLite only\" in docs/write-events/outbox-in-postgresql.md for alternatives",
+    )
 }
 
 /// The directory that holds `path`: `.` for a bare file name.

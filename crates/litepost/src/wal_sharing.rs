@@ -157,7 +157,7 @@ fn refuse_connection(connection: &Connection, reason: String) -> rusqlite::Error
 
 /// The error for a refusal by [`check_new_connection`].
 pub(crate) fn refusal_error(path: &Path, reason: &str) -> StoreError {
-    StoreError::Refused { message: format!("{} cannot be used: {reason}", path.display()), way_out: HINT }
+    StoreError::refused(format!("{} cannot be used: {reason}", path.display()), HINT)
 }
 
 /// Whether `condition` holds at every poll of the confirmation period. Returns as soon as it does not.

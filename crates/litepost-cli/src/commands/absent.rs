@@ -35,7 +35,7 @@ pub(crate) mod torture {
     pub(crate) fn run(_: &TortureCommand) -> Result<(), super::CommandError> {
         // Its faults need `prlimit` and `/proc`.
         if !cfg!(target_os = "linux") {
-            let hint = "run `litepost demo` for a short crash test";
+            let hint = hint!("run `litepost demo` for a short crash test");
             return Err(super::CommandError::user("litepost torture is only available on Linux", hint));
         }
         Err(super::missing_feature_error("litepost torture", "torture"))

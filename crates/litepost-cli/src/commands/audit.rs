@@ -1,6 +1,7 @@
 //! `litepost audit`: who did what to delivery, when and why. Read-only.
 
 use clap::Args;
+use litepost_core::HintScope;
 use litepost_relay::config::LoadPurpose;
 use litepost_store::operations::{AuditEntry, CommandSelector};
 use serde::Serialize;
@@ -41,8 +42,8 @@ struct FileAuditEntry {
 }
 
 /// Shows it.
-pub(crate) fn run(command: &AuditCommand) -> Result<(), CommandError> {
-    let selection = command.place.load_usable(LoadPurpose::Look)?;
+pub(crate) fn run(command: &AuditCommand, scope: &mut HintScope) -> Result<(), CommandError> {
+    let selection = command.place.load_usable(LoadPurpose::Look, scope)?;
     let destination = command.destination.as_deref();
     if let Some(destination) = destination {
         selection.check_selector(CommandSelector::Audit(destination))?;

@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use litepost::connection::{self, AccessMode};
+use litepost_core::HintScope;
 use litepost_store::search::{SearchQuery, search};
 use serde::Serialize;
 
@@ -90,8 +91,9 @@ struct BenchReport {
 }
 
 /// Measures and prints.
-pub(crate) fn run(command: &BenchCommand) -> Result<(), CommandError> {
-    let target = command.sink.as_deref().map(|sink| target::find(command.config.as_deref(), sink)).transpose()?;
+pub(crate) fn run(command: &BenchCommand, scope: &mut HintScope) -> Result<(), CommandError> {
+    let target =
+        command.sink.as_deref().map(|sink| target::find(command.config.as_deref(), sink, scope)).transpose()?;
     let database = read_profile(&command.database)?;
     let payload = command.payload.clone().unwrap_or_else(|| format!("{{\"bench\":\"{}\"}}", "x".repeat(244)));
     let scratch = ScratchOutbox::beside(&command.database, database.page_bytes, payload, command.kind.clone())?;

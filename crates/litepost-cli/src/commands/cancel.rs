@@ -3,7 +3,7 @@
 //! Invariant: exit status 0 means that an event was cancelled, or in a dry run that one would be.
 
 use clap::Args;
-use litepost_core::{Millis, Seq};
+use litepost_core::{HintScope, Millis, Seq, hint};
 use litepost_relay::stores::OutboxLocation;
 use litepost_store::operations::{Operation, OperationOutcome, positions_of};
 use litepost_store::{Cancellation, Snapshot, StoreError};
@@ -51,8 +51,8 @@ pub(crate) struct CancelCommand {
 }
 
 /// Cancels the event in each outbox that has it.
-pub(crate) fn run(command: &CancelCommand) -> Result<(), CommandError> {
-    let selection = command.place.load_with_settings(DopplerWait::Brief)?;
+pub(crate) fn run(command: &CancelCommand, scope: &mut HintScope) -> Result<(), CommandError> {
+    let selection = command.place.load_with_settings(DopplerWait::Brief, scope)?;
     let mut outboxes = selection.existing();
     let event_id = match (&outboxes[..], command.seq) {
         ([outbox], _) => resolve_event_id(&outbox.location, command)?,
@@ -72,9 +72,15 @@ pub(crate) fn run(command: &CancelCommand) -> Result<(), CommandError> {
     let mut lines = ProgressLines::default();
     let results = file_loop::run(&selection, &outboxes, |outbox| {
         let mut is_cancelled = false;
-        audit.run(&outbox.location, HandoverArgs::NONE, &operation, |outcome| {
-            is_cancelled = matches!(outcome, OperationOutcome::Cancelled(true));
-        })?;
+        audit.run(
+            &outbox.location,
+            HandoverArgs::NONE,
+            &operation,
+            |outcome| {
+                is_cancelled = matches!(outcome, OperationOutcome::Cancelled(true));
+            },
+            scope,
+        )?;
 
         let database = outbox.location.to_string();
         if is_cancelled && !command.json {
@@ -86,22 +92,25 @@ pub(crate) fn run(command: &CancelCommand) -> Result<(), CommandError> {
     });
 
     let is_cancelled = !changed_databases.is_empty();
-    results.finish(|results| {
-        if !command.json {
-            return lines.finish();
-        }
-        let dry_run = audit.dry_run;
-        let report =
-            serde_json::json!({ "dry_run": dry_run, "cancelled": is_cancelled, "databases": changed_databases });
-        output::json(&results.add_to(report))
-    })?;
+    results.finish(
+        |results| {
+            if !command.json {
+                return lines.finish();
+            }
+            let dry_run = audit.dry_run;
+            let report =
+                serde_json::json!({ "dry_run": dry_run, "cancelled": is_cancelled, "databases": changed_databases });
+            output::json(&results.add_to(report))
+        },
+        scope,
+    )?;
 
     match (is_cancelled, command.json) {
         (true, _) => Ok(()),
         (false, true) => Err(CommandError::Finding),
         (false, false) => Err(CommandError::user(
             "nothing was cancelled: there is no such scheduled event, or it is due or cancelled already",
-            "run `litepost where ID` to see the event's state",
+            hint!("run `litepost where ID` to see the event's state"),
         )),
     }
 }
@@ -143,10 +152,10 @@ fn unambiguous_id_at(snapshot: &dyn Snapshot, seq: Seq) -> Result<Option<String>
         let due_at = snapshot.envelope(other_seq)?.and_then(|event| event.deliver_after);
         let is_scheduled = due_at.is_some_and(|Millis(due_ms)| due_ms > clock::wall_ms());
         if is_scheduled && snapshot.cancelled_at(other_seq)?.is_none() {
-            return Err(StoreError::Refused {
-                message: format!("event {other_seq} has the same id as event {seq}, and would be cancelled too"),
-                way_out: "give the id to cancel every scheduled event that has it",
-            });
+            return Err(StoreError::refused(
+                format!("event {other_seq} has the same id as event {seq}, and would be cancelled too"),
+                "give the id to cancel every scheduled event that has it",
+            ));
         }
     }
     Ok(Some(body.event.id))

@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use litepost::connection::{self, AccessMode};
 use litepost::schema::SchemaState;
+use litepost_core::{HintScope, hint};
 use litepost_relay::config::{
     Config, ConfigError, ConfigProblem, ConfigSource, LoadPurpose, OnCopy, OutboxFile, Severity,
 };
@@ -22,7 +23,7 @@ use self::connect::ConnectionReport;
 pub(super) use self::connect::context;
 use crate::failure::CommandError;
 use crate::output::{self, BufferedStdout};
-use crate::{hints, older, places, report, store};
+use crate::{older, places, report, store};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -64,7 +65,7 @@ struct CheckReport {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     notes: Vec<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    plan: Option<Vec<ConnectionReport>>,
+    plan: Option<Vec<ConnectionReport<String>>>,
 }
 
 #[derive(Serialize)]
@@ -96,18 +97,19 @@ struct DestinationRow {
 }
 
 /// Checks it.
-pub(crate) fn run(command: &CheckCommand) -> Result<(), CommandError> {
-    let config = match places::config(command.config.as_deref(), LoadPurpose::Deliver) {
+pub(crate) fn run(command: &CheckCommand, scope: &mut HintScope) -> Result<(), CommandError> {
+    let config = match places::config(command.config.as_deref(), LoadPurpose::Deliver, scope) {
         Ok(config) => config,
-        Err(CommandError::Config(error)) if command.json => return invalid(&error),
+        Err(CommandError::Config(error)) if command.json => return invalid(&error, scope),
         Err(failure) => return Err(failure),
     };
     let (outboxes, mut problems) = outboxes(&config, command.connect);
     problems.splice(0..0, config.warnings.iter().cloned());
     problems.extend(foreign_wildcards(&config));
-    let plan = if command.connect { Some(connect::inspect_all(&config, command.any_file_system)?) } else { None };
+    let plan =
+        if command.connect { Some(connect::inspect_all(&config, command.any_file_system, scope)?) } else { None };
     let strict = command.strict;
-    let unsound = |place: &ConnectionReport| {
+    let unsound = |place: &ConnectionReport<String>| {
         place.count(FindingKind::Broken) > 0 || strict && place.count(FindingKind::Weaker) > 0
     };
     let ok = problems.iter().all(|problem| problem.severity == Severity::Warning && (!strict || problem.is_advice()))
@@ -119,14 +121,14 @@ pub(crate) fn run(command: &CheckCommand) -> Result<(), CommandError> {
         output::json(&CheckReport {
             config: config.source.name(),
             ok,
-            problems: problems.iter().map(|problem| found(&config.source, problem)).collect(),
+            problems: problems.iter().map(|problem| found(&config.source, problem, scope)).collect(),
             destinations: destinations(&config),
             notes: notes::collect_notes(&config),
             outboxes,
             plan,
         })?;
     } else {
-        report::findings(&config.source, &problems);
+        report::findings(&config.source, &problems, scope);
         print_report(
             &config,
             &outboxes,
@@ -156,17 +158,17 @@ fn foreign_wildcards(config: &Config) -> Vec<ConfigProblem> {
     problems
 }
 
-fn invalid(error: &ConfigError) -> Result<(), CommandError> {
+fn invalid(error: &ConfigError, scope: &HintScope) -> Result<(), CommandError> {
     let (name, problems) = match error {
         ConfigError::Invalid { source_file, problems } => {
-            (source_file.name(), problems.iter().map(|problem| found(source_file, problem)).collect())
+            (source_file.name(), problems.iter().map(|problem| found(source_file, problem, scope)).collect())
         }
         other => {
             let problem = ProblemRow {
                 severity: "error",
                 key: String::new(),
                 message: other.to_string(),
-                hint: other.hint(),
+                hint: other.hint().map(|hint| hint.render(scope)),
                 line: None,
                 column: None,
             };
@@ -186,7 +188,7 @@ fn invalid(error: &ConfigError) -> Result<(), CommandError> {
     Err(CommandError::Finding)
 }
 
-fn found(source: &ConfigSource, problem: &ConfigProblem) -> ProblemRow {
+fn found(source: &ConfigSource, problem: &ConfigProblem, scope: &HintScope) -> ProblemRow {
     let place = problem.span.as_ref().map(|span| source.line_column(span.start));
     ProblemRow {
         severity: match problem.severity {
@@ -195,7 +197,7 @@ fn found(source: &ConfigSource, problem: &ConfigProblem) -> ProblemRow {
         },
         key: problem.key.clone(),
         message: problem.message.clone(),
-        hint: problem.hint.clone(),
+        hint: problem.hint.as_ref().map(|hint| hint.render(scope)),
         line: place.map(|(line, _)| line),
         column: place.map(|(_, column)| column),
     }
@@ -271,7 +273,7 @@ fn too_many_dead(file: &OutboxFile, problems: &mut Vec<ConfigProblem>) {
             let key = format!("app.{}.{family}.{}", file.app, destination.short);
             let message =
                 format!("{name} has {} in {}, max_dead is {most}", output::count(dead, "dead letter"), file.location);
-            problems.push(ConfigProblem::warning(key, message).hint(format!(
+            problems.push(ConfigProblem::warning(key, message).hint(hint!(
                 "run `litepost dead list --destination {name}`, then replay or discard them; delivery \
                          continues"
             )));
@@ -320,7 +322,7 @@ fn inspect_outbox(
         if !own_file {
             problems.push(
                 ConfigProblem::warning(key, format!("{name} does not exist yet"))
-                    .hint(hints::complete("start the application, or run `litepost migrate` to create it")),
+                    .hint(hint!("start the application, or run `litepost migrate` to create it")),
             );
         }
         return ("missing".into(), None);
@@ -355,13 +357,13 @@ fn describe_schema(state: SchemaState, path: &Path, key: &str, problems: &mut Ve
         SchemaState::Current(version) => format!("ready, schema version {version}"),
         SchemaState::Older(found) => {
             let error = litepost::StoreError::SchemaOlder { found, known: litepost::schema::VERSION };
-            problems.push(ConfigProblem::error(key, format!("{name}: {error}")).hint(hints::complete(error.hint())));
+            problems.push(ConfigProblem::error(key, format!("{name}: {error}")).hint(error.hint()));
             "needs migrate".into()
         }
         SchemaState::Absent => {
             problems.push(
                 ConfigProblem::warning(key, format!("{name} has no current litepost tables"))
-                    .hint(hints::complete("run `litepost migrate`")),
+                    .hint(hint!("run `litepost migrate`")),
             );
             "needs migrate".into()
         }
@@ -382,7 +384,7 @@ fn describe_schema(state: SchemaState, path: &Path, key: &str, problems: &mut Ve
         SchemaState::Damaged { missing } => {
             problems.push(
                 ConfigProblem::error(key, format!("{name}: the litepost schema is incomplete: {missing} is missing"))
-                    .hint(hints::complete("run `litepost migrate` to repair it, or restore a backup")),
+                    .hint(hint!("run `litepost migrate` to repair it, or restore a backup")),
             );
             "damaged".into()
         }
@@ -418,7 +420,7 @@ fn without_wal(path: &Path, key: &str, journal_mode: &str) -> Option<ConfigProbl
 }
 
 /// Sums up the configuration's problems and the findings of `--connect`. It says "good" only if the command succeeds.
-fn verdict(problems: &[ConfigProblem], plan: &[ConnectionReport], ok: bool) -> String {
+fn verdict(problems: &[ConfigProblem], plan: &[ConnectionReport<String>], ok: bool) -> String {
     let found = |kind| plan.iter().map(|place| place.count(kind)).sum::<usize>();
     let errors = problems.iter().filter(|problem| problem.severity == Severity::Error).count();
     match (errors + found(FindingKind::Broken), problems.len() - errors) {
@@ -435,7 +437,7 @@ fn print_report(
     config: &Config,
     outboxes: &[OutboxRow],
     verdict: &str,
-    plan: Option<&[ConnectionReport]>,
+    plan: Option<&[ConnectionReport<String>]>,
 ) -> Result<(), CommandError> {
     let mut out = BufferedStdout::new();
     out.line(format_args!("{}: {verdict}\n", config.source.name()))?;

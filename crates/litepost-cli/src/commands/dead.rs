@@ -12,6 +12,7 @@ mod select;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use clap::{Args, Subcommand};
+use litepost_core::HintScope;
 use litepost_relay::config::LoadPurpose;
 use litepost_relay::stores::OutboxLocation;
 use litepost_store::StoredValue;
@@ -110,20 +111,20 @@ struct DeadShowCommand {
 }
 
 /// Looks.
-pub(crate) fn run(command: &DeadCommand) -> Result<(), CommandError> {
+pub(crate) fn run(command: &DeadCommand, scope: &mut HintScope) -> Result<(), CommandError> {
     match &command.action {
-        DeadSubcommand::List(list) => list_all(list),
-        DeadSubcommand::Show(show) => show_one(show),
-        DeadSubcommand::Replay(replay) => replay::replay(replay),
-        DeadSubcommand::Edit(edit) => edit::edit(edit),
-        DeadSubcommand::Discard(discard) => act::discard(discard),
-        DeadSubcommand::Purge(purge) => act::purge(purge),
-        DeadSubcommand::Export(export) => act::export(export),
+        DeadSubcommand::List(list) => list_all(list, scope),
+        DeadSubcommand::Show(show) => show_one(show, scope),
+        DeadSubcommand::Replay(replay) => replay::replay(replay, scope),
+        DeadSubcommand::Edit(edit) => edit::edit(edit, scope),
+        DeadSubcommand::Discard(discard) => act::discard(discard, scope),
+        DeadSubcommand::Purge(purge) => act::purge(purge, scope),
+        DeadSubcommand::Export(export) => act::export(export, scope),
     }
 }
 
-fn list_all(list: &DeadListCommand) -> Result<(), CommandError> {
-    let selection = list.place.load_usable(LoadPurpose::Look)?;
+fn list_all(list: &DeadListCommand, scope: &mut HintScope) -> Result<(), CommandError> {
+    let selection = list.place.load_usable(LoadPurpose::Look, scope)?;
     list.by.check(&selection)?;
     let files = places::locations(&selection.existing());
     let several = files.len() > 1;
@@ -182,8 +183,8 @@ fn print_list(
     output::line(listing.render())
 }
 
-fn show_one(show: &DeadShowCommand) -> Result<(), CommandError> {
-    let selection = show.place.load_usable(LoadPurpose::Look)?;
+fn show_one(show: &DeadShowCommand, scope: &mut HintScope) -> Result<(), CommandError> {
+    let selection = show.place.load_usable(LoadPurpose::Look, scope)?;
     let (SelectedOutbox { location, .. }, letter) = find(&selection, &show.dead_id)?;
     let traceback = store::read(location, |snapshot| dead::traceback(snapshot, letter.summary.dead_id))?;
     if show.json {

@@ -7,6 +7,7 @@
 use clap::{Args, ValueEnum};
 use litepost::connection::{self, AccessMode};
 use litepost::sqloutbox::{self, SqloutboxDeadLetter};
+use litepost_core::{HintScope, hint};
 use litepost_relay::config::LoadPurpose;
 use litepost_relay::stores::OutboxLocation;
 use litepost_store::StoredValue;
@@ -68,9 +69,9 @@ struct NumberedDeadLetter {
 }
 
 /// Looks or replays.
-pub(crate) fn run(command: &DeadLetterCommand) -> Result<(), CommandError> {
+pub(crate) fn run(command: &DeadLetterCommand, scope: &mut HintScope) -> Result<(), CommandError> {
     let mut out = BufferedStdout::new();
-    let files = files(&command.place)?;
+    let files = files(&command.place, scope)?;
     if files.is_empty() {
         out.line("no .db files found - nothing to inspect")?;
         return out.flush();
@@ -86,7 +87,7 @@ pub(crate) fn run(command: &DeadLetterCommand) -> Result<(), CommandError> {
     let (namespace, seq) = named.ok_or_else(|| {
         CommandError::user(
             "--namespace and --seq are required for show and replay",
-            "run `litepost dead-letter list` to see both",
+            hint!("run `litepost dead-letter list` to see both"),
         )
     })?;
     let mut found = letters(&files, Some(namespace), Some(seq))?;
@@ -96,19 +97,19 @@ pub(crate) fn run(command: &DeadLetterCommand) -> Result<(), CommandError> {
     if found.is_empty() {
         return Err(CommandError::user(
             format!("no dead letter {seq} of {namespace:?}"),
-            "run `litepost dead-letter list` to see the dead letters",
+            hint!("run `litepost dead-letter list` to see the dead letters"),
         ));
     }
     match command.action {
-        DeadLetterSubcommand::Replay => replay(command, &mut out, &found)?,
+        DeadLetterSubcommand::Replay => replay(command, &mut out, &found, scope)?,
         _ => found.iter().try_for_each(|letter| show(&mut out, letter))?,
     }
     out.flush()
 }
 
 /// The outbox files that are there: one of a db_dir is made by its first event.
-fn files(place: &OutboxArgs) -> Result<Vec<OutboxLocation>, CommandError> {
-    let mut files = place.load_usable(LoadPurpose::Look)?.files();
+fn files(place: &OutboxArgs, scope: &mut HintScope) -> Result<Vec<OutboxLocation>, CommandError> {
+    let mut files = place.load_usable(LoadPurpose::Look, scope)?.files();
     files.retain(OutboxLocation::exists);
     Ok(files)
 }
@@ -266,6 +267,7 @@ fn replay(
     command: &DeadLetterCommand,
     out: &mut BufferedStdout,
     letters: &[NumberedDeadLetter],
+    scope: &HintScope,
 ) -> Result<(), CommandError> {
     let mut refusals = Refusals::default();
     for NumberedDeadLetter { location, taken, told, .. } in letters {
@@ -279,7 +281,7 @@ fn replay(
             let new = new.ok_or_else(|| {
                 CommandError::user(
                     format!("no dead letter {} of {:?}", told.seq, told.namespace),
-                    "run `litepost dead-letter list` to see the dead letters",
+                    hint!("run `litepost dead-letter list` to see the dead letters"),
                 )
             })?;
             out.line(format_args!(
@@ -294,10 +296,16 @@ fn replay(
         let letters = DeadLetters { filter, same_error_as: None, all: false };
         let mut replayed = Vec::new();
         let operation = Operation::Replay { letters, interval: None, out_of_order: false };
-        command.hands.run(location, HandoverArgs::NONE, &operation, |outcome| match outcome {
-            OperationOutcome::Refused(refused) => refusals.add(location, refused),
-            outcome => replayed.extend_from_slice(outcome.replays()),
-        })?;
+        command.hands.run(
+            location,
+            HandoverArgs::NONE,
+            &operation,
+            |outcome| match outcome {
+                OperationOutcome::Refused(refused) => refusals.add(location, refused),
+                outcome => replayed.extend_from_slice(outcome.replays()),
+            },
+            scope,
+        )?;
         for done in replayed {
             out.line(format_args!(
                 "{} namespace='{}' seq={} → new seq={} to {}",
@@ -310,5 +318,5 @@ fn replay(
         }
     }
     out.flush()?;
-    refusals.into_result(/* selection */ "")
+    refusals.into_result(/* selection */ &[], scope)
 }

@@ -12,6 +12,7 @@ use std::path::Path;
 use clap::Args;
 use litepost::connection::{self, AccessMode};
 use litepost::schema;
+use litepost_core::{Hint, HintScope, hint};
 use litepost_relay::config::{App, LoadPurpose};
 use litepost_relay::stores::OutboxLocation;
 use litepost_replicate::changes::IncompleteReason;
@@ -82,27 +83,30 @@ struct CheckResult {
 /// The checks so far.
 struct DoctorReport {
     about: String,
+    scope: HintScope,
     checks: Vec<CheckResult>,
     /// The configured filters of the outbox that is being examined.
     configured: Vec<DestinationFilter>,
 }
 
 impl DoctorReport {
-    fn add(&mut self, check: &'static str, level: CheckLevel, found: impl Into<String>, hint: &str) {
-        let hint = if level == CheckLevel::Fine { "" } else { hint }.to_owned();
-        self.checks.push(CheckResult { about: self.about.clone(), check, level, found: found.into(), hint });
+    fn add(&mut self, check: &'static str, level: CheckLevel, found: impl Into<Hint>, hint: impl Into<Hint>) {
+        let hint = if level == CheckLevel::Fine { String::new() } else { hint.into().render(&self.scope) };
+        let found = found.into().render(&self.scope);
+        self.checks.push(CheckResult { about: self.about.clone(), check, level, found, hint });
     }
 }
 
 /// Examines everything.
-pub(crate) fn run(command: &DoctorCommand) -> Result<(), CommandError> {
-    let mut chart = DoctorReport { about: "this machine".into(), checks: Vec::new(), configured: Vec::new() };
+pub(crate) fn run(command: &DoctorCommand, scope: &mut HintScope) -> Result<(), CommandError> {
+    let mut chart =
+        DoctorReport { scope: scope.clone(), about: "this machine".into(), checks: Vec::new(), configured: Vec::new() };
     clock_of(&mut chart);
     if !platform::has_procfs() {
         let found = "long readers and duplicate SQLite libraries are not checked: that needs Linux's /proc";
         chart.add("processes", CheckLevel::Fine, found, "");
     }
-    let place = command.place.load(LoadPurpose::Look)?;
+    let place = command.place.load(LoadPurpose::Look, scope)?;
     if let Some(config) = place.config() {
         chart.about = "the configuration".into();
         for warning in &config.warnings {
@@ -110,7 +114,7 @@ pub(crate) fn run(command: &DoctorCommand) -> Result<(), CommandError> {
                 "configuration",
                 CheckLevel::Warning,
                 warning.message.clone(),
-                "run `litepost check` to see the location",
+                hint!("run `litepost check` to see the location"),
             );
         }
     }
@@ -120,15 +124,12 @@ pub(crate) fn run(command: &DoctorCommand) -> Result<(), CommandError> {
     for location in &files {
         chart.about = location.to_string();
         chart.configured = super::locate::routing_at(&outboxes, location);
-        let first_check = chart.checks.len();
+        chart.scope = scope.about(location);
         examine(&mut chart, location);
-        for check in &mut chart.checks[first_check..] {
-            check.hint = crate::hints::for_outbox(&check.hint, &check.about);
-        }
 
         replicas(&mut chart, location, &place);
         let file = crate::store::ReadOnlyStore::new(location.clone());
-        for table in crate::capture::find_incomplete_tables(&file) {
+        for table in crate::capture::find_incomplete_tables(&file, scope) {
             let level = if table.lack == (IncompleteReason::Snapshot { after_gap: false }) {
                 CheckLevel::Fine
             } else {
@@ -137,10 +138,10 @@ pub(crate) fn run(command: &DoctorCommand) -> Result<(), CommandError> {
             chart.add("change events", level, table.summary, &table.next_step);
         }
         for table in unimported::find(&file) {
-            chart.add("import", CheckLevel::Error, table.describe_problem(), &table.hint());
+            chart.add("import", CheckLevel::Error, table.describe_problem(), table.hint());
         }
     }
-    destinations(&mut chart, &place);
+    destinations(&mut chart, &place, scope);
     let there: Vec<_> =
         files.iter().filter_map(OutboxLocation::file).filter(|path| path.exists()).map(Path::to_path_buf).collect();
     for (path, held, engines) in engines::several(&there) {
@@ -192,7 +193,7 @@ fn print_checks(checks: &[CheckResult], json: bool) -> Result<(), CommandError> 
         };
         out.line(format_args!("  {mark:<8} {:<14} {}", check.check, harmless(&check.found)))?;
         if !check.hint.is_empty() {
-            out.line(format_args!("  {:<8} {:<14} hint: {}", "", "", crate::hints::complete(&check.hint)))?;
+            out.line(format_args!("  {:<8} {:<14} hint: {}", "", "", check.hint))?;
         }
     }
     out.flush()
@@ -215,7 +216,7 @@ fn examine(chart: &mut DoctorReport, location: &OutboxLocation) {
     let metadata = match std::fs::metadata(path) {
         Ok(metadata) => metadata,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-            chart.add("file", CheckLevel::Warning, "does not exist yet", "run `litepost migrate` to create it");
+            chart.add("file", CheckLevel::Warning, "does not exist yet", hint!("run `litepost migrate` to create it"));
             return;
         }
         Err(error) => {
@@ -230,10 +231,10 @@ fn examine(chart: &mut DoctorReport, location: &OutboxLocation) {
 }
 
 /// Reports the problems of each destination. An outbox that cannot be read has been reported already.
-fn destinations(chart: &mut DoctorReport, place: &OutboxSelection) {
-    let (mut rows, _) = status_rows::read_available(place);
+fn destinations(chart: &mut DoctorReport, place: &OutboxSelection, scope: &HintScope) {
+    let (mut rows, _) = status_rows::read_available(place, scope);
     // Without the details of a hold, its finding still stands.
-    status_rows::find_holds(&mut rows).ok();
+    status_rows::find_holds(&mut rows, scope).ok();
     for row in rows {
         chart.about = row.full_name();
         // Without a condition, its outbox cannot be read or has no cursor, which is reported for the outbox.
@@ -262,7 +263,8 @@ fn replicas(chart: &mut DoctorReport, location: &OutboxLocation, place: &OutboxS
     {
         let pending = output::agreeing(replica.pending_changes, "change is", "changes are");
         let found = format!("{} has triggers here and is not running; {pending} pending", replica.destination);
-        let hint = "start it again, or remove its triggers with `litepost replicate SOURCE --name NAME --remove`";
+        let hint =
+            hint!("start it again, or remove its triggers with `litepost replicate SOURCE --name NAME --remove`");
         chart.add("replica", CheckLevel::Warning, found, hint);
     }
 }
@@ -370,15 +372,17 @@ fn delivery(chart: &mut DoctorReport, snapshot: &dyn Snapshot) -> Result<(), lit
         && let Some(reached) = snapshot.stored().reached_limit()?.filter(|reached| reached.slowest.is_empty())
     {
         let finding = HealthFinding::of(&HealthProblem::OutboxFull(reached), "");
-        chart.add("delivery", CheckLevel::Warning, finding.summary, &finding.next_step);
+        chart.add("delivery", CheckLevel::Warning, finding.summary, finding.next_step);
     }
     if snapshot.is_copy() {
         chart.add(
             "identity",
             CheckLevel::Error,
             "a copy of another outbox, so delivery is stopped",
-            "run `litepost adopt` to deliver its pending events (duplicates are possible), or `litepost \
-             fast-forward` to mark them delivered without sending them",
+            hint!(
+                "run `litepost adopt` to deliver its pending events (duplicates are possible), or `litepost \
+             fast-forward` to mark them delivered without sending them"
+            ),
         );
     }
     match versions::skews(snapshot) {
@@ -388,7 +392,12 @@ fn delivery(chart: &mut DoctorReport, snapshot: &dyn Snapshot) -> Result<(), lit
             }
         }
         Err(error) => {
-            chart.add("database", CheckLevel::Error, error.to_string(), "run `litepost verify` for a full check");
+            chart.add(
+                "database",
+                CheckLevel::Error,
+                error.to_string(),
+                hint!("run `litepost verify` for a full check"),
+            );
         }
     }
     let newest = search(snapshot, &SearchQuery::newest(1)).ok().and_then(|mut found| found.events.pop());

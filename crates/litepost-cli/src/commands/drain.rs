@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use clap::Args;
 use litepost::connection::{self, AccessMode};
-use litepost_core::{Millis, Seq};
+use litepost_core::{Hint, HintScope, Millis, Seq, hint};
 use litepost_relay::stores::OutboxLocation;
 use litepost_replicate::changes;
 use litepost_store::health::{HealthFinding, HealthProblem};
@@ -26,7 +26,7 @@ use crate::output::{self, BufferedStdout, harmless};
 use crate::places::{self, DopplerWait, OutboxSelection, SelectedOutbox};
 use crate::status_rows::findings::common_pauses;
 use crate::status_rows::shows_relay;
-use crate::{clock, hints, replicas, report, store};
+use crate::{clock, replicas, report, store};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -75,19 +75,19 @@ pub(crate) struct DrainCommand {
 }
 
 /// Waits.
-pub(crate) fn run(command: &DrainCommand) -> Result<(), CommandError> {
+pub(crate) fn run(command: &DrainCommand, scope: &mut HintScope) -> Result<(), CommandError> {
     let began = clock::start();
     let due_by = Millis(clock::wall_ms());
     let selection =
-        command.place.load_with_settings(DopplerWait::Within { began_at: began, timeout: command.timeout })?;
+        command.place.load_with_settings(DopplerWait::Within { began_at: began, timeout: command.timeout }, scope)?;
     selection.warn_of_missing_settings("new topics of the destination are not noticed");
     let is_late = || began.elapsed() >= command.timeout;
     let (outboxes, unopened) = wait_for_opening(command, &selection, due_by, is_late)?;
-    let files = wait(command, &outboxes, due_by, is_late)?;
+    let files = wait(command, &outboxes, due_by, is_late, scope)?;
 
     // The cursor of a stopped destination does not show what it has.
     let locations = places::locations(&outboxes);
-    let stop = problem_of(&locations, &command.destination, DestinationCondition::Stopped)?;
+    let stop = problem_of(&locations, &command.destination, DestinationCondition::Stopped, scope)?;
     let unreadable: Vec<String> =
         selection.unreadable_beside(&outboxes).iter().map(|file| file.path.display().to_string()).collect();
     let done = stop.is_none()
@@ -95,14 +95,20 @@ pub(crate) fn run(command: &DrainCommand) -> Result<(), CommandError> {
         && unopened.is_empty()
         && files.iter().all(|(_, backlog)| backlog.is_done());
     if done && !command.no_loss_check {
-        loss::require_none(command, &selection, &outboxes, || command.timeout.saturating_sub(began.elapsed()))?;
+        loss::require_none(command, &selection, &outboxes, || command.timeout.saturating_sub(began.elapsed()), scope)?;
     }
 
-    let print = |paused| print_backlogs(command, &files, &unreadable, &unopened, done, paused);
+    let print = |paused| print_backlogs(command, &files, &unreadable, &unopened, done, paused, scope);
     if command.then_pause && done {
-        let scope = OperationScope::Destination;
-        let (results, _) = pause_everywhere(&selection, &command.destination, &scope, &command.hands, command.taking)?;
-        results.finish(|results| print(results.is_complete()))?;
+        let (results, _) = pause_everywhere(
+            &selection,
+            &command.destination,
+            &OperationScope::Destination,
+            &command.hands,
+            command.taking,
+            scope,
+        )?;
+        results.finish(|results| print(results.is_complete()), scope)?;
     } else if command.json || stop.is_none() {
         print(false)?;
     }
@@ -113,17 +119,19 @@ pub(crate) fn run(command: &DrainCommand) -> Result<(), CommandError> {
             harmless(&stop.next_step),
         ));
     }
-    if !done && let Some(outage) = problem_of(&locations, &command.destination, DestinationCondition::Unavailable)? {
+    if !done
+        && let Some(outage) = problem_of(&locations, &command.destination, DestinationCondition::Unavailable, scope)?
+    {
         report::say(&harmless(&format!("{}: {}", command.destination, outage.statement())));
     }
     if !unreadable.is_empty() {
         let message = format!("events may be pending in what cannot be read: {}", harmless(&unreadable.join(", ")));
-        return Err(CommandError::user(message, "run `litepost verify` for the details"));
+        return Err(CommandError::user(message, hint!("run `litepost verify` for the details")));
     }
     if !unopened.is_empty() {
         let message =
             format!("events are pending where no relay has begun to deliver: {}", replicas::abbreviate_list(&unopened));
-        return Err(CommandError::user(message, "start a relay, or see `litepost status`"));
+        return Err(CommandError::user(message, hint!("start a relay, or see `litepost status`")));
     }
     let held: i64 = files.iter().map(|(_, backlog)| backlog.held).sum();
     if done && held == 0 { Ok(()) } else { Err(CommandError::Finding) }
@@ -163,6 +171,7 @@ fn wait(
     outboxes: &[&SelectedOutbox],
     due_by: Millis,
     is_late: impl Fn() -> bool + Copy,
+    scope: &HintScope,
 ) -> Result<Vec<(OutboxLocation, DestinationBacklog)>, CommandError> {
     let read = |outbox: &SelectedOutbox, until: Option<Seq>| {
         let configured = outbox.configured.as_ref().map_or_default(super::locate::routing);
@@ -180,8 +189,8 @@ fn wait(
         files.push((outbox.location.clone(), read(outbox, None)?));
     }
     let waits = !command.hands.dry_run && files.iter().any(|(_, backlog)| !backlog.is_done());
-    if waits && let Some(why) = nobody_delivers(&files, &command.destination)? {
-        report::say(&hints::complete(&why));
+    if waits && let Some(why) = nobody_delivers(&files, &command.destination, scope)? {
+        report::say(&why.render(scope));
     }
     loop {
         // Opened for each poll: a pattern may match more files than a process can have open.
@@ -240,19 +249,17 @@ fn problem_of(
     files: &[OutboxLocation],
     destination: &str,
     condition: DestinationCondition,
-) -> Result<Option<HealthFinding>, CommandError> {
+    scope: &HintScope,
+) -> Result<Option<HealthFinding<String>>, CommandError> {
     for location in files {
         let found = store::status(location)?.destinations.into_iter().filter(|found| found.destination == destination);
         let mut problems = found.flat_map(|found| found.assess(i64::MAX));
         if let Some(problem) = problems.find(|problem| problem.condition() == condition) {
-            let database = location.to_string();
             let mut finding = HealthFinding::of(&problem, destination);
             finding
                 .summary
-                .insert_str(0, &output::outbox_prefix(location, files.len() > 1 || hints::has_several_outboxes()));
-            finding.cause = finding.cause.map(|cause| hints::complete(&hints::for_outbox(&cause, &database)));
-            finding.next_step = hints::for_outbox(&finding.next_step, &database);
-            return Ok(Some(finding));
+                .insert_str(0, &output::outbox_prefix(location, files.len() > 1 || scope.has_several_outboxes));
+            return Ok(Some(finding.render(&scope.about(location))));
         }
     }
     Ok(None)
@@ -262,7 +269,8 @@ fn problem_of(
 fn nobody_delivers(
     files: &[(OutboxLocation, DestinationBacklog)],
     destination: &str,
-) -> Result<Option<String>, CommandError> {
+    scope: &HintScope,
+) -> Result<Option<Hint>, CommandError> {
     let name = harmless(destination);
     for (location, backlog) in files.iter().filter(|(_, backlog)| !backlog.is_done()) {
         let (pauses, (_, row)) =
@@ -270,14 +278,15 @@ fn nobody_delivers(
         let prefix = output::outbox_prefix(location, files.len() > 1);
 
         if pauses.iter().any(|pause| pause.destination == destination && pause.kind == "destination") {
-            let line = format!("{name} is paused; run `litepost resume {name}` to continue");
+            let line = hint!("{name} is paused; run `litepost resume {name}` to continue");
             let problems = problems_by_file(files, destination)?;
-            let is_common =
-                common_pauses(problems.iter().map(Vec::as_slice)).iter().any(|pause| pause.kind == "destination");
-            return Ok(Some(if is_common { line } else { prefix + &hints::for_outbox(&line, &location.to_string()) }));
+            let is_common = common_pauses(problems.iter().map(Vec::as_slice), scope)
+                .iter()
+                .any(|pause| pause.kind == "destination");
+            return Ok(Some(if is_common { line } else { hint!("{prefix}{}", line.about(location)) }));
         }
         if backlog.is_changing {
-            return Ok(Some(format!(
+            return Ok(Some(hint!(
                 "waiting for the new topics or tables of {name}; if the relay has not read them, run `litepost reload`"
             )));
         }
@@ -286,16 +295,16 @@ fn nobody_delivers(
             let condition =
                 statuses.iter().find(|status| status.destination == destination).map(|status| status.condition);
             if let Some(obstacle @ (DestinationCondition::Stopped | DestinationCondition::Unavailable)) = condition {
-                return Ok(Some(format!("{prefix}{name} is {}; see `litepost status`", obstacle.label())));
+                return Ok(Some(hint!("{prefix}{name} is {}; see `litepost status`", obstacle.label())));
             }
 
             // A file that has had no turn yet shows no relay, but another file does.
             let has_relay = location.file().is_some()
                 && problems_by_file(files, destination)?.iter().any(|problems| shows_relay(problems));
             return Ok(Some(if has_relay {
-                format!("{prefix}{name} waits for its turn or for a write lock")
+                hint!("{prefix}{name} waits for its turn or for a write lock")
             } else {
-                format!("no relay delivers to {name} now; waiting for one to start")
+                hint!("no relay delivers to {name} now; waiting for one to start")
             }));
         }
     }
@@ -322,6 +331,7 @@ fn print_backlogs(
     unopened: &[String],
     done: bool,
     paused: bool,
+    scope: &HintScope,
 ) -> Result<(), CommandError> {
     if command.json {
         let backlog: Vec<_> = files
@@ -353,10 +363,10 @@ fn print_backlogs(
             out.line(format_args!("{name} has settled all due events up to {until}; {scheduled} scheduled for later"))?;
         } else if backlog.is_done() {
             let held = output::agreeing(backlog.held, "event is", "events are");
-            out.line(hints::complete(&format!("{name}: {held} paused or held; see `litepost blocked`")))?;
+            out.line(hint!("{name}: {held} paused or held; see `litepost blocked`").render(scope))?;
         } else if backlog.is_changing {
-            let line = format!("{name}: its new topics or tables are not applied yet; see `litepost status`");
-            out.line(hints::complete(&line))?;
+            let line = hint!("{name}: its new topics or tables are not applied yet; see `litepost status`");
+            out.line(line.render(scope))?;
         } else if backlog.progress.is_done() {
             out.line(format_args!("{name}: a scheduled event is due and not delivered yet"))?;
         } else {

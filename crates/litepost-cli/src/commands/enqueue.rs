@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use litepost::{NewEvent, NewPayload};
-use litepost_core::Millis;
+use litepost_core::{HintScope, Millis};
 use litepost_relay::config::{AppOutbox, Config, LoadPurpose};
 use litepost_relay::stores::OutboxLocation;
 use opentelemetry::KeyValue;
@@ -129,10 +129,10 @@ fn header(text: &str) -> Result<(String, String), String> {
 }
 
 /// Writes what was given.
-pub(crate) fn run(command: &EnqueueCommand) -> Result<(), CommandError> {
-    let place = command.place.source(LoadPurpose::Look)?;
+pub(crate) fn run(command: &EnqueueCommand, scope: &mut HintScope) -> Result<(), CommandError> {
+    let place = command.place.source(LoadPurpose::Look, scope)?;
     if let Some(file) = &command.jsonl {
-        return lines::run(command, &place, file);
+        return lines::run(command, &place, file, scope);
     }
     let line_options = [("--continue-on-error", command.continue_on_error), ("--atomic", command.atomic)];
     crate::report::unused_options("--jsonl", &line_options);
@@ -151,7 +151,7 @@ pub(crate) fn run(command: &EnqueueCommand) -> Result<(), CommandError> {
     if let (None, Some(traceparent)) = (given, span.traceparent()) {
         event = event.header(TRACEPARENT, traceparent);
     }
-    let done = written(command, &place, &event);
+    let done = written(command, &place, &event, scope);
     span.end(&done, if matches!(done, Ok(EnqueueOutcome::Duplicate)) { "duplicate" } else { "written" });
     let EnqueueOutcome::Written { seq, id, version } = done? else {
         if command.json {
@@ -170,9 +170,14 @@ pub(crate) fn run(command: &EnqueueCommand) -> Result<(), CommandError> {
     }
 }
 
-fn written(command: &EnqueueCommand, place: &OutboxSource, event: &NewEvent) -> Result<EnqueueOutcome, CommandError> {
+fn written(
+    command: &EnqueueCommand,
+    place: &OutboxSource,
+    event: &NewEvent,
+    scope: &HintScope,
+) -> Result<EnqueueOutcome, CommandError> {
     let location = place.outbox_for(command.app.as_deref(), event.topic())?;
-    let mut producer = open::writer(&location, place.makes_files())?;
+    let mut producer = open::writer(&location, place.makes_files(), scope)?;
     one(&mut *producer, event).map_err(|failure| failure.about(&location))
 }
 

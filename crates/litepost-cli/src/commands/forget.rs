@@ -4,7 +4,7 @@
 
 use clap::Args;
 
-use litepost_core::Seq;
+use litepost_core::{Hint, HintScope, Seq, hint};
 use litepost_relay::config::{Config, OutboxFile};
 use litepost_relay::rename::{former_taker, last_applied};
 use litepost_relay::stores::OutboxLocation;
@@ -58,9 +58,9 @@ pub(crate) struct ForgetCommand {
 }
 
 /// Forgets.
-pub(crate) fn run(command: &ForgetCommand) -> Result<(), CommandError> {
+pub(crate) fn run(command: &ForgetCommand, scope: &mut HintScope) -> Result<(), CommandError> {
     let name = &command.destination;
-    let selection = command.place.load_with_settings(DopplerWait::Full)?;
+    let selection = command.place.load_with_settings(DopplerWait::Full, scope)?;
     let outboxes = files_to_forget(&selection, name, command.reapply)?;
     if !command.reapply {
         selection.warn_of_missing_settings("it is not checked whether the destination is still in use");
@@ -78,22 +78,31 @@ pub(crate) fn run(command: &ForgetCommand) -> Result<(), CommandError> {
         if !outbox.is_table() {
             check(outbox)?;
         }
-        Ok(forget(command, outbox, |gone| {
-            if !command.json {
-                lines.print(describe(command, &gone) + &output::outbox_suffix(&outbox.location, outboxes.len() > 1));
-            }
-            done.push(gone);
-        })?)
+        Ok(forget(
+            command,
+            outbox,
+            |gone| {
+                if !command.json {
+                    lines
+                        .print(describe(command, &gone) + &output::outbox_suffix(&outbox.location, outboxes.len() > 1));
+                }
+                done.push(gone);
+            },
+            scope,
+        )?)
     });
 
-    results.with_partial_work(!done.is_empty()).finish(|results| {
-        if command.json {
-            return output::json(
-                &results.add_to(serde_json::json!({ "dry_run": command.hands.dry_run, "forgotten": done })),
-            );
-        }
-        lines.finish()
-    })
+    results.with_partial_work(!done.is_empty()).finish(
+        |results| {
+            if command.json {
+                return output::json(
+                    &results.add_to(serde_json::json!({ "dry_run": command.hands.dry_run, "forgotten": done })),
+                );
+            }
+            lines.finish()
+        },
+        scope,
+    )
 }
 
 /// The files that the destination no longer takes. If it takes all that a flag selects, it is reset in those.
@@ -109,7 +118,7 @@ fn files_to_forget<'a>(
     let still_configured = format!("{} is still in the configuration", harmless(name));
     match (selection.config(), others.is_empty()) {
         (Some(_), true) => {
-            let hint = "remove it and run `litepost reload`; otherwise the relay would register it again";
+            let hint = hint!("remove it and run `litepost reload`; otherwise the relay would register it again");
             Err(CommandError::user(still_configured, hint).about(&first_taken.location))
         }
         (Some(_), false) => Ok(others),
@@ -130,15 +139,22 @@ fn forget(
     command: &ForgetCommand,
     SelectedOutbox { location, .. }: &SelectedOutbox,
     mut on_forgotten: impl FnMut(ForgetReport),
+    scope: &HintScope,
 ) -> Result<(), CommandError> {
     let name = &command.destination;
     // In PostgreSQL, only events with a position are counted as pending.
     store::try_sequence_events(location);
-    command.hands.run(location, command.taking, &Operation::Forget { destination: name.clone() }, |outcome| {
-        if let OperationOutcome::Forgotten(forgotten) = outcome {
-            on_forgotten(forgotten);
-        }
-    })?;
+    command.hands.run(
+        location,
+        command.taking,
+        &Operation::Forget { destination: name.clone() },
+        |outcome| {
+            if let OperationOutcome::Forgotten(forgotten) = outcome {
+                on_forgotten(forgotten);
+            }
+        },
+        scope,
+    )?;
 
     let Some(path) = location.file() else { return Ok(()) };
     let is_replica = is_replica(location, name)?;
@@ -203,7 +219,7 @@ fn check_moved_table(old: &str, config: &Config, outbox: &OutboxFile) -> Result<
         if former_taker(config, outbox, new)?.is_some_and(|taker| taker == old) {
             return Err(CommandError::user(
                 format!("{} would receive statements that {} may have delivered", new.name, harmless(old)),
-                "if both use the same database, see `litepost rename --help`; otherwise add --reapply",
+                hint!("if both use the same database, see `litepost rename --help`; otherwise add --reapply"),
             ));
         }
     }
@@ -225,9 +241,9 @@ fn check_successors(
         if has_yet_to_inherit(old, successor, outbox)? {
             return Err(CommandError::user(
                 format!("{new} has not taken over from {old_name} yet, and would repeat its statements"),
-                format!(
+                hint!(
                     "{}; to apply the statements again, add --reapply",
-                    first_step(outbox, new, "run or reload the relay first, and see `litepost status`")?
+                    first_step(outbox, new, hint!("run or reload the relay first, and see `litepost status`"))?
                 ),
             ));
         }
@@ -235,9 +251,9 @@ fn check_successors(
             Ok(Some(last)) if is_taking_over(&*state, old, successor, last)? => {
                 return Err(CommandError::user(
                     format!("{new} has not caught up, and would reapply statements of {old_name} to the same database"),
-                    format!(
+                    hint!(
                         "{}; for a renamed destination see `litepost rename --help`; to apply the statements again, add --reapply",
-                        first_step(outbox, new, "let the relay deliver first")?
+                        first_step(outbox, new, hint!("let the relay deliver first"))?
                     ),
                 ));
             }
@@ -252,16 +268,17 @@ fn check_successors(
 }
 
 /// What makes `successor` deliver: `usual`, unless it is stopped or paused, when a relay alone changes nothing.
-fn first_step(outbox: &OutboxFile, successor: &str, usual: &str) -> Result<String, CommandError> {
+fn first_step(outbox: &OutboxFile, successor: &str, usual: Hint) -> Result<Hint, CommandError> {
     let found =
         outbox.location.store().read(|state| status::read(state, litepost_core::Millis(crate::clock::wall_ms())))?;
     let own = found.destinations.iter().filter(|found| found.destination == successor);
     let obstacle =
         own.flat_map(|found| &found.problems).find(|problem| problem.condition() >= DestinationCondition::Paused);
-    Ok(obstacle.map_or_else(
-        || usual.to_owned(),
-        |problem| harmless(&format!("{successor}: {}", HealthFinding::of(problem, successor))),
-    ))
+    let describe = |problem| {
+        let HealthFinding { summary, cause, next_step, .. } = HealthFinding::of(problem, successor);
+        hint!("{successor}: {}; {next_step}", Hint::join([summary.into(), cause.unwrap_or_default()], ": "))
+    };
+    Ok(obstacle.map_or(usual, describe))
 }
 
 /// Whether a table moves to or from a destination without a ledger, and the relay has yet to make that change. Only the state

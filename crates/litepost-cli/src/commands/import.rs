@@ -14,7 +14,7 @@ use litepost::lanes::LaneStore;
 use litepost::sqloutbox::{
     ChainBreak, ChainBreakKind, DrainLock, NamespaceRoute, NamespaceSurvey, SqloutboxBridge, SqloutboxSurvey, survey,
 };
-use litepost_core::TopicFilter;
+use litepost_core::{HintScope, TopicFilter};
 use litepost_relay::config::{self, LoadPurpose, OutboxFile};
 use litepost_store::lanes::StartPosition;
 use serde::Serialize;
@@ -97,12 +97,12 @@ struct FileReport {
 }
 
 /// Imports, or says what an import would do.
-pub(crate) fn run(command: &ImportCommand) -> Result<(), CommandError> {
+pub(crate) fn run(command: &ImportCommand, scope: &mut HintScope) -> Result<(), CommandError> {
     if is_for_table(command)? {
-        return table::run(command);
+        return table::run(command, scope);
     }
     let outboxes = match &command.config {
-        Some(path) => places::config(Some(path), LoadPurpose::Look)?.files(),
+        Some(path) => places::config(Some(path), LoadPurpose::Look, scope)?.files(),
         None => Vec::new(),
     };
     let (folder, files) = files(&command.from)?;

@@ -7,6 +7,7 @@ mod pattern;
 use std::path::Path;
 
 use clap::Args;
+use litepost_core::{Hint, HintScope, hint};
 use litepost_relay::config::LoadPurpose;
 use litepost_relay::stores::OutboxLocation;
 use litepost_store::operations::{EpochChangeReport, Operation, OperationOutcome};
@@ -14,7 +15,6 @@ use serde::Serialize;
 
 use crate::args::{OutboxArgs, accept_pattern};
 use crate::failure::CommandError;
-use crate::hints::quoted;
 use crate::operation_args::{AuditArgs, HandoverArgs};
 use crate::output::{self, BufferedStdout, harmless};
 use crate::places::OutboxSelection;
@@ -98,36 +98,33 @@ struct EpochChangeOutput {
 }
 
 /// Adopts.
-pub(crate) fn adopt(AdoptCommand { place, how }: &AdoptCommand) -> Result<(), CommandError> {
+pub(crate) fn adopt(AdoptCommand { place, how }: &AdoptCommand, scope: &mut HintScope) -> Result<(), CommandError> {
     let in_directory = place.directory_or_file().map(|directory| directory.join("*.db"));
-    let mut place = place.load(LoadPurpose::Look)?;
+    let mut place = place.load(LoadPurpose::Look, scope)?;
     if place.expand_pattern()?.is_some() {
         let files: Vec<_> = place.files().iter().filter_map(|location| Some(location.file()?.to_owned())).collect();
-        return pattern::adopt_copies(&files, how);
+        return pattern::adopt_copies(&files, how, scope);
     }
     let patterns = place.patterns().map(|(_, pattern)| pattern).chain(in_directory.as_deref());
-    let command = |pattern: &Path| format!("`litepost adopt --database {}`", quoted(&pattern.to_string_lossy()));
-    let commands: Vec<String> = patterns.filter(|_| !how.in_place).map(command).collect();
-    let hint = if commands.is_empty() {
-        NAME_ONE.to_owned()
-    } else {
-        format!("{NAME_ONE}, or adopt every copy with {}", commands.join(" and "))
-    };
-    run(&only(&place, &hint)?, how, &Operation::Adopt { in_place: how.in_place })
+    let command = |pattern: &Path| hint!("`litepost adopt --database {}`", pattern.display());
+    let commands = Hint::join(patterns.filter(|_| !how.in_place).map(command), " and ");
+    let hint =
+        if commands.is_empty() { NAME_ONE.into() } else { hint!("{NAME_ONE}, or adopt every copy with {commands}") };
+    run(&only(&place, hint, scope)?, how, &Operation::Adopt { in_place: how.in_place }, scope)
 }
 
 /// Fast-forwards.
-pub(crate) fn fast_forward(command: &FastForwardCommand) -> Result<(), CommandError> {
-    let files = [only(&command.place.load(LoadPurpose::Look)?, NAME_ONE)?];
+pub(crate) fn fast_forward(command: &FastForwardCommand, scope: &mut HintScope) -> Result<(), CommandError> {
+    let files = [only(&command.place.load(LoadPurpose::Look, scope)?, NAME_ONE, scope)?];
     crate::event_name::refuse_ambiguous_numbers(command.to.as_slice(), &files, crate::event_name::PREFIXES)?;
     let to = command.to.as_deref().map(|name| crate::event_name::resolve_event(name, &files, None)).transpose()?;
     let (destination, to) = (command.destination.clone(), to.map(|(_, seq)| seq));
-    run(&files[0], &command.how, &Operation::FastForward { destination, to, in_place: command.how.in_place })
+    run(&files[0], &command.how, &Operation::FastForward { destination, to, in_place: command.how.in_place }, scope)
 }
 
 /// The only outbox of `place`. Among several, only the operator knows which one was restored.
-fn only(place: &OutboxSelection, hint: &str) -> Result<OutboxLocation, CommandError> {
-    place.warn_of_unreadable();
+fn only(place: &OutboxSelection, hint: impl Into<Hint>, scope: &HintScope) -> Result<OutboxLocation, CommandError> {
+    place.warn_of_unreadable(scope);
     let mut files = place.files();
     let subject = if place.config().is_some() { "the configuration names" } else { "the directory has" };
     match files.pop() {
@@ -137,8 +134,13 @@ fn only(place: &OutboxSelection, hint: &str) -> Result<OutboxLocation, CommandEr
     }
 }
 
-fn run(location: &OutboxLocation, how: &EpochChangeArgs, operation: &Operation) -> Result<(), CommandError> {
-    match how.apply(location, operation)? {
+fn run(
+    location: &OutboxLocation,
+    how: &EpochChangeArgs,
+    operation: &Operation,
+    scope: &HintScope,
+) -> Result<(), CommandError> {
+    match how.apply(location, operation, scope)? {
         Some(done) if how.json => output::json(&done),
         Some(done) => done.print(),
         None => Ok(()),
@@ -150,16 +152,23 @@ impl EpochChangeArgs {
         &self,
         location: &OutboxLocation,
         operation: &Operation,
+        scope: &HintScope,
     ) -> Result<Option<EpochChangeOutput>, CommandError> {
         let (mut done, dry_run) = (None, self.hands.dry_run);
-        self.hands.run(location, self.taking, operation, |outcome| {
-            let (what, verb) = match outcome {
-                OperationOutcome::Adopted(what) => (what, self.hands.would("was", "would be")),
-                OperationOutcome::AlreadyAdopted(what) => (what, "was already"),
-                _ => return,
-            };
-            done = Some(EpochChangeOutput { database: location.to_string(), dry_run, verb, what });
-        })?;
+        self.hands.run(
+            location,
+            self.taking,
+            operation,
+            |outcome| {
+                let (what, verb) = match outcome {
+                    OperationOutcome::Adopted(what) => (what, self.hands.would("was", "would be")),
+                    OperationOutcome::AlreadyAdopted(what) => (what, "was already"),
+                    _ => return,
+                };
+                done = Some(EpochChangeOutput { database: location.to_string(), dry_run, verb, what });
+            },
+            scope,
+        )?;
         Ok(done)
     }
 }

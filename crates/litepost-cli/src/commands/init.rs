@@ -10,6 +10,7 @@ use std::io::{BufRead as _, IsTerminal as _, Write as _};
 use std::path::{Path, PathBuf};
 
 use clap::{Args, ValueEnum};
+use litepost_core::hint;
 use litepost_relay::config::{Config, LoadPurpose};
 
 use crate::failure::CommandError;
@@ -97,7 +98,7 @@ pub(crate) fn run(command: &InitCommand) -> Result<(), CommandError> {
     if is_handler && command.compose {
         return Err(CommandError::user(
             "--compose uses the relay's own image, which has no interpreter for a handler",
-            "start the application in its image with `litepost run -- COMMAND`; see docs/start/deploy.md",
+            hint!("start the application in its image with `litepost run -- COMMAND`; see docs/start/deploy.md"),
         ));
     }
     std::fs::create_dir_all(&command.folder).map_err(|error| cannot_write(&command.folder, &error))?;
@@ -139,7 +140,7 @@ pub(crate) fn run(command: &InitCommand) -> Result<(), CommandError> {
         out.line(format_args!("the handler needs litepost's {registry} package; see docs/start/install.md"))?;
     }
     out.line("\nNext:")?;
-    let place = |name: &str| crate::hints::quoted(&command.folder.join(name).display().to_string());
+    let place = |name: &str| quoted(&command.folder.join(name).display().to_string());
     let is_working_directory = litepost::location::real(&command.folder) == litepost::location::real(Path::new("."));
     let config_flag =
         if is_working_directory { String::new() } else { format!(" --config {}", place("litepost.toml")) };
@@ -185,7 +186,7 @@ fn answers(command: &InitCommand) -> Result<InitAnswers, CommandError> {
             other => {
                 return Err(CommandError::user(
                     format!("{other:?} is not one of handler, file, http, stdout"),
-                    "see `litepost sinks`",
+                    hint!("see `litepost sinks`"),
                 ));
             }
         },

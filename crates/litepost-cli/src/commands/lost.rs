@@ -4,10 +4,11 @@
 
 use std::sync::Arc;
 
-use litepost_core::{DeliveryStop, Seq};
+use litepost_core::{Hint, HintScope, Seq, hint};
 use litepost_relay::config::{Destination, OutboxFile};
 use litepost_relay::remote::{self, RemoteLoss};
 use litepost_relay::stores::OutboxLocation;
+use litepost_store::LaneError;
 use litepost_store::ledger::LaneHistory;
 use litepost_store::lineage::{self, OutboxLineage};
 use litepost_store::routing::undelivered;
@@ -26,7 +27,7 @@ pub(super) enum LossCheckOutcome {
     /// It has lost events.
     Lost(CommandError),
     /// It has lost events, and its configuration lets delivery continue.
-    Accepted(String),
+    Accepted(Hint),
 }
 
 /// Whether the destination keeps a ledger for this outbox.
@@ -40,6 +41,7 @@ pub(super) fn check_for_loss(
     selection: &OutboxSelection,
     selected: &SelectedOutbox,
     destination_name: &str,
+    scope: &HintScope,
 ) -> Result<LossCheckOutcome, CommandError> {
     // A configuration that has failed to load would only be loaded again, for an error that is not shown here.
     let route = selection.settings().and_then(|_| selection.connect_route(selected, destination_name).ok().flatten());
@@ -52,13 +54,12 @@ pub(super) fn check_for_loss(
         RemoteLoss::NoLedger => match recheck_destination(outbox, destination)? {
             RecheckOutcome::Intact => LossCheckOutcome::Intact,
             RecheckOutcome::Unknown | RecheckOutcome::Failed(..) => LossCheckOutcome::Unknown,
-            // The message parses as a stop unless the configuration lets delivery continue.
-            RecheckOutcome::Lost(_, loss_message) => match DeliveryStop::read(&loss_message) {
-                Some(DeliveryStop { cause, remedy, .. }) => {
-                    LossCheckOutcome::Lost(CommandError::user(harmless(&format!("{name}: {cause}")), harmless(remedy)))
-                }
-                None => LossCheckOutcome::Accepted(harmless(&format!("{name}: {loss_message}"))),
-            },
+            RecheckOutcome::Lost(_, LaneError { cause, stop: Some(stop), .. }) => {
+                let message = hint!("{name}: {cause}").render(scope);
+                LossCheckOutcome::Lost(CommandError::user(harmless(&message), stop.remedy))
+            }
+            // The configuration lets delivery continue.
+            RecheckOutcome::Lost(_, loss) => LossCheckOutcome::Accepted(hint!("{name}: {}", loss.cause)),
         },
         RemoteLoss::Unreachable(_) => LossCheckOutcome::Unknown,
         // `Of` has the events that the ledger lacks. A `TooOld` ledger predates all that the outbox knows of its lanes.
@@ -68,13 +69,13 @@ pub(super) fn check_for_loss(
     })
 }
 
-fn describe_loss(name: &str, pruned_remedy: Option<String>) -> LossCheckOutcome {
+fn describe_loss(name: &str, pruned_remedy: Option<Hint>) -> LossCheckOutcome {
     let remedy = pruned_remedy.unwrap_or_else(|| {
-        format!("restore its data, or run `litepost rewind {name} --lost` or `litepost skip {name} --lost`")
+        hint!("restore its data, or run `litepost rewind {name} --lost` or `litepost skip {name} --lost`")
     });
     LossCheckOutcome::Lost(CommandError::user(
         format!("{name} has lost events that it had confirmed; it may have been restored from a backup"),
-        harmless(&remedy),
+        remedy,
     ))
 }
 
@@ -91,10 +92,7 @@ pub(super) fn destination_of_loss(problem: &VerifyProblem) -> Option<&str> {
 }
 
 /// Asks a destination what it has lost, and returns the remedy if some of those events are pruned.
-pub(super) fn find_pruned_remedy(
-    outbox: &OutboxFile,
-    destination: &Destination,
-) -> Result<Option<String>, CommandError> {
+pub(super) fn find_pruned_remedy(outbox: &OutboxFile, destination: &Destination) -> Result<Option<Hint>, CommandError> {
     let RemoteLoss::Of(loss) = operation_args::asking(remote::lost(outbox, destination))?? else { return Ok(None) };
     Ok(remote::pruned_loss_remedy(outbox, &destination.name, &loss)?)
 }
@@ -117,11 +115,12 @@ pub(super) fn warn_of_earlier_loss(location: &OutboxLocation, destination: &str)
 pub(super) fn find_dispute(
     location: &OutboxLocation,
     destination: &str,
+    scope: &HintScope,
 ) -> Result<Option<VerifyProblem>, CommandError> {
     let lanes = store::read(location, |snapshot| snapshot.cursors())?;
     Ok(lanes.iter().filter(|cursor| cursor.destination == destination).find_map(|cursor| {
-        let DeliveryStop { cause, remedy, .. } = lineage::dispute_of(cursor)?;
-        let problem = LedgerProblem::DataLost { cause: cause.to_owned(), remedy: remedy.to_owned() };
+        let LaneError { cause, stop, .. } = lineage::dispute_of(cursor)?;
+        let problem = LedgerProblem::DataLost { cause: cause.render(scope), remedy: stop?.remedy };
         Some(VerifyProblem::Ledger { destination: destination.to_owned(), lane: cursor.lane, found: problem })
     }))
 }
@@ -132,24 +131,22 @@ pub(super) enum RecheckOutcome {
     /// It was not asked.
     Unknown,
     /// The lane, and why the destination has not answered.
-    Failed(u32, String),
+    Failed(u32, LaneError),
     /// The lane, and the error that describes its loss.
-    Lost(u32, String),
+    Lost(u32, LaneError),
 }
 
 impl RecheckOutcome {
     /// Converts a destination's loss, or its failure to answer, into a problem for `litepost verify`.
-    pub(super) fn into_problem(self, destination: &str) -> Option<VerifyProblem> {
+    pub(super) fn into_problem(self, destination: &str, scope: &HintScope) -> Option<VerifyProblem> {
         let (lane, problem) = match self {
             Self::Intact | Self::Unknown => return None,
-            Self::Failed(lane, error) => (lane, LedgerProblem::Unreachable { error }),
-            Self::Lost(lane, loss_message) => {
+            Self::Failed(lane, error) => (lane, LedgerProblem::Unreachable { error: error.render(scope) }),
+            Self::Lost(lane, LaneError { cause, stop, .. }) => {
                 let default_remedy =
-                    format!("run `litepost rewind {destination} --to SEQ --reapply` with the first missing event");
-                // A message that stops delivery contains its own cause and remedy. Any other is just the cause.
-                let (cause, remedy) = DeliveryStop::read(&loss_message)
-                    .map_or((&*loss_message, &*default_remedy), |stop| (stop.cause, stop.remedy));
-                (lane, LedgerProblem::DataLost { cause: cause.to_owned(), remedy: remedy.to_owned() })
+                    hint!("run `litepost rewind {destination} --to SEQ --reapply` with the first missing event");
+                let remedy = stop.map_or(default_remedy, |stop| stop.remedy);
+                (lane, LedgerProblem::DataLost { cause: cause.render(scope), remedy })
             }
         };
         Some(VerifyProblem::Ledger { destination: destination.to_owned(), lane, found: problem })
@@ -190,12 +187,10 @@ pub(super) fn recheck_destination(
             match destination.factory.recheck(&context).await {
                 Ok(None) => {}
                 // The error is a loss if the destination records what it has received, or if it stops delivery.
-                Ok(Some(loss))
-                    if destination.factory.capabilities().remembers || DeliveryStop::read(&loss.message).is_some() =>
-                {
-                    return RecheckOutcome::Lost(lane, loss.message);
+                Ok(Some(loss)) if destination.factory.capabilities().remembers || loss.stop.is_some() => {
+                    return RecheckOutcome::Lost(lane, loss.into());
                 }
-                Ok(Some(error)) | Err(error) => return RecheckOutcome::Failed(lane, error.message),
+                Ok(Some(error)) | Err(error) => return RecheckOutcome::Failed(lane, error.into()),
             }
         }
         RecheckOutcome::Intact

@@ -1,6 +1,7 @@
 //! `litepost man`: the manual page, from the same types as `--help`.
 
 use clap::Args;
+use litepost_core::hint;
 
 use crate::failure::CommandError;
 use crate::output;
@@ -28,7 +29,7 @@ pub(crate) fn run(command: &ManCommand, mut root: clap::Command) -> Result<(), C
             None => {
                 return Err(CommandError::user(
                     format!("there is no command {name:?}"),
-                    "run `litepost --help` to list the commands",
+                    hint!("run `litepost --help` to list the commands"),
                 ));
             }
         },

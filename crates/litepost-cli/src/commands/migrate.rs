@@ -13,6 +13,7 @@ use litepost::connection::{self, AccessMode};
 use litepost::lanes::LaneStore;
 use litepost::limits::ByteLimit;
 use litepost::schema::RepairReport;
+use litepost_core::{HintScope, hint};
 use litepost_relay::config::LoadPurpose;
 use litepost_relay::stores::OutboxLocation;
 use litepost_replicate::changes::{self, CaptureDeclaration, CaptureReport};
@@ -87,15 +88,15 @@ struct MigrateOutput {
     #[serde(skip_serializing_if = "RepairReport::is_empty")]
     repair: RepairReport,
     #[serde(skip_serializing_if = "CaptureReport::is_empty")]
-    changes: CaptureReport,
+    changes: CaptureReport<String>,
     /// The tables of which a snapshot was requested.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     snapshots: Vec<String>,
 }
 
 /// Migrates everything that was named; what cannot be is told, and the others are migrated all the same.
-pub(crate) fn run(command: &MigrateCommand) -> Result<(), CommandError> {
-    let place = command.place.load_as_sqloutbox(LoadPurpose::Look).map_err(CommandError::of_deployment)?;
+pub(crate) fn run(command: &MigrateCommand, scope: &mut HintScope) -> Result<(), CommandError> {
+    let place = command.place.load_as_sqloutbox(LoadPurpose::Look, scope).map_err(CommandError::of_deployment)?;
     if let (Some(folder), []) = (&command.place.database, place.files().as_slice()) {
         return Err(CommandError::user(
             format!("{folder} contains no outbox file"),
@@ -106,7 +107,7 @@ pub(crate) fn run(command: &MigrateCommand) -> Result<(), CommandError> {
     for path in place.unreadable_files() {
         report::error(
             &format!("{path} cannot be read"),
-            "run `litepost preflight` for details; the file was not changed",
+            &hint!("run `litepost preflight` for details; the file was not changed").render(scope),
         );
         failed = true;
     }
@@ -129,23 +130,31 @@ pub(crate) fn run(command: &MigrateCommand) -> Result<(), CommandError> {
         let limit = command.max_pending.or(configured.map(|policy| PendingLimit(policy.max_pending)));
         let bytes: Vec<_> =
             byte_limits.iter().filter(|of| of.0 == location).map(|(_, limit, bytes)| (*limit, *bytes)).collect();
-        match one(command, &location, limit, &bytes, location.file().and_then(|path| declared.get(path)), is_database)
-            .map_err(|failure| failure.about(&location))
+        match one(
+            command,
+            &location,
+            limit,
+            &bytes,
+            location.file().and_then(|path| declared.get(path)),
+            is_database,
+            scope,
+        )
+        .map_err(|failure| failure.about(&location))
         {
             Ok(done) => {
-                crate::copies::warn_if_copy(&location);
+                crate::copies::warn_if_copy(&location, scope);
                 all.push(done);
             }
             Err(failure) if place.database().is_some() => return Err(failure),
             // The other files are none of this one's business.
             Err(failure) => {
-                report::failure(&failure);
+                report::failure(&failure, scope);
                 failed = true;
             }
         }
     }
     if command.json || !all.is_empty() || !failed {
-        print_results(command, &all)?;
+        print_results(command, &all, scope)?;
     }
     for done in &all {
         for warning in &done.changes.warnings {
@@ -166,6 +175,7 @@ fn one(
     bytes: &[(ByteLimit, Option<i64>)],
     declaration: Option<&CaptureDeclaration>,
     is_database: bool,
+    scope: &HintScope,
 ) -> Result<MigrateOutput, CommandError> {
     if command.views {
         crate::store::require_sqlite(location, "--views")?;
@@ -188,7 +198,7 @@ fn one(
     for (limit, bytes) in bytes {
         litepost::limits::set(&mut connection::open(path, AccessMode::ReadWrite)?, *limit, *bytes)?;
     }
-    let changes = capture(path, declaration, command.remove_changes)?;
+    let changes = capture(path, declaration, command.remove_changes)?.render(scope);
     for table in &snapshots {
         changes::snapshot::request(&mut connection::open(path, AccessMode::ReadWrite)?, table)
             .map_err(|error| CommandError::user(error.to_string(), error.hint()))?;
@@ -214,9 +224,15 @@ fn capture(path: &Path, declaration: Option<&CaptureDeclaration>, remove: bool) 
     done.map_err(|error| CommandError::user(error.to_string(), error.hint()))
 }
 
-fn print_results(command: &MigrateCommand, all: &[MigrateOutput]) -> Result<(), CommandError> {
+fn print_results(command: &MigrateCommand, all: &[MigrateOutput], scope: &HintScope) -> Result<(), CommandError> {
     if command.json {
-        return output::json(&serde_json::json!({ "databases": all }));
+        let mut document = serde_json::json!({ "databases": all });
+        for (done, entry) in all.iter().zip(document["databases"].as_array_mut().into_iter().flatten()) {
+            for (index, loss) in done.repair.lost.iter().enumerate() {
+                entry["repair"]["lost"][index]["message"] = loss.message.render(&scope.about(&done.database)).into();
+            }
+        }
+        return output::json(&document);
     }
     let mut out = BufferedStdout::new();
     if all.is_empty() {
@@ -245,7 +261,7 @@ fn print_results(command: &MigrateCommand, all: &[MigrateOutput]) -> Result<(), 
             out.line(format_args!("  the relay will send a snapshot of: {}", done.snapshots.join(", ")))?;
         }
         for loss in &done.repair.lost {
-            out.line(format_args!("  lost: {}", loss.message))?;
+            out.line(format_args!("  lost: {}", loss.message.render(&scope.about(&done.database))))?;
         }
     }
     out.flush()

@@ -5,6 +5,7 @@
 use std::collections::BTreeSet;
 
 use clap::Args;
+use litepost_core::{Argument, HintScope};
 use litepost_relay::config::{App, Config};
 use litepost_relay::stores::OutboxLocation;
 use litepost_store::StoreError;
@@ -16,7 +17,6 @@ use serde_json::json;
 use crate::args::OutboxArgs;
 use crate::failure::CommandError;
 use crate::file_loop::{self, FileResults, NotDone};
-use crate::hints::quoted;
 use crate::operation_args::{AuditArgs, HandoverArgs, ScopeArgs};
 use crate::places::{DopplerWait, OutboxSelection, SelectedOutbox, lasting_error};
 use crate::shared_key::AllFilesArgs;
@@ -72,23 +72,30 @@ struct PauseArgs {
 }
 
 /// Pauses.
-pub(crate) fn pause(PauseCommand { flow: command }: &PauseCommand) -> Result<(), CommandError> {
-    let selection = command.place.load_with_settings(DopplerWait::Brief)?;
-    let scope = command.of.scope();
-    let (results, new) = pause_everywhere(&selection, &command.destination, &scope, &command.hands, command.taking)?;
+pub(crate) fn pause(PauseCommand { flow: command }: &PauseCommand, scope: &mut HintScope) -> Result<(), CommandError> {
+    let selection = command.place.load_with_settings(DopplerWait::Brief, scope)?;
+    let (results, new) =
+        pause_everywhere(&selection, &command.destination, &command.of.scope(), &command.hands, command.taking, scope)?;
 
-    results.finish(|results| {
-        if command.json {
-            let answer = json!({ "dry_run": command.hands.dry_run, "paused": results.is_complete(), "new": new });
-            return output::json(&results.add_to(answer));
-        }
-        let what = command.of.words(&command.destination);
-        if new || !results.is_complete() {
-            output::line(format_args!("{} {what}{}", command.hands.would("paused", "would pause"), results.extent()))
-        } else {
-            output::line(format_args!("{what} was already paused{}", results.extent()))
-        }
-    })
+    results.finish(
+        |results| {
+            if command.json {
+                let answer = json!({ "dry_run": command.hands.dry_run, "paused": results.is_complete(), "new": new });
+                return output::json(&results.add_to(answer));
+            }
+            let what = command.of.words(&command.destination);
+            if new || !results.is_complete() {
+                output::line(format_args!(
+                    "{} {what}{}",
+                    command.hands.would("paused", "would pause"),
+                    results.extent()
+                ))
+            } else {
+                output::line(format_args!("{what} was already paused{}", results.extent()))
+            }
+        },
+        scope,
+    )
 }
 
 /// Pauses in every outbox file of the destination; whether anything was not paused before.
@@ -98,6 +105,7 @@ pub(crate) fn pause_everywhere(
     scope: &OperationScope,
     hands: &AuditArgs,
     taking: HandoverArgs,
+    hint_scope: &HintScope,
 ) -> Result<(FileResults, bool), CommandError> {
     let pause = |extent| Operation::Pause { destination: destination.into(), scope: scope.clone(), extent };
     selection.check_operation(&pause(PauseExtent::OneFile))?;
@@ -110,7 +118,7 @@ pub(crate) fn pause_everywhere(
     let mut new = false;
     let results = run_in_all_files(selection, destination, &outboxes, |outbox| {
         let record = |outcome| new |= matches!(outcome, OperationOutcome::Paused(true));
-        Ok(hands.run(&outbox.location, taking, &pause(extent_for(selection, outbox)), record)?)
+        Ok(hands.run(&outbox.location, taking, &pause(extent_for(selection, outbox)), record, hint_scope)?)
     });
     Ok((results.failing_unreadable(), new))
 }
@@ -159,25 +167,38 @@ fn run_in_all_files(
 }
 
 /// Resumes.
-pub(crate) fn resume(ResumeCommand { flow: command, files }: &ResumeCommand) -> Result<(), CommandError> {
-    let selection = command.place.load_with_settings(DopplerWait::Brief)?;
-    refuse_shared_hold(command, *files, &selection)?;
+pub(crate) fn resume(
+    ResumeCommand { flow: command, files }: &ResumeCommand,
+    scope: &mut HintScope,
+) -> Result<(), CommandError> {
+    let selection = command.place.load_with_settings(DopplerWait::Brief, scope)?;
+    refuse_shared_hold(command, *files, &selection, scope)?;
 
-    let scope = command.of.scope();
-    let (results, lines) = resume_everywhere(&selection, &command.destination, &scope, &command.hands, command.taking)?;
+    let (results, lines) = resume_everywhere(
+        &selection,
+        &command.destination,
+        &command.of.scope(),
+        &command.hands,
+        command.taking,
+        scope,
+    )?;
 
-    results.finish(|results| {
-        if command.json {
-            let answer = json!({ "dry_run": command.hands.dry_run, "resumed": results.is_complete(), "lines": lines });
-            return output::json(&results.add_to(answer));
-        }
-        output::line(format_args!(
-            "{} {}{}; keys or topics released: {lines}",
-            command.hands.would("resumed", "would resume"),
-            command.of.words(&command.destination),
-            results.extent()
-        ))
-    })
+    results.finish(
+        |results| {
+            if command.json {
+                let answer =
+                    json!({ "dry_run": command.hands.dry_run, "resumed": results.is_complete(), "lines": lines });
+                return output::json(&results.add_to(answer));
+            }
+            output::line(format_args!(
+                "{} {}{}; keys or topics released: {lines}",
+                command.hands.would("resumed", "would resume"),
+                command.of.words(&command.destination),
+                results.extent()
+            ))
+        },
+        scope,
+    )
 }
 
 /// Fails if the key is held in one tenant's file, and held or paused in another. A pause alone is ended in all, as it was set.
@@ -185,6 +206,7 @@ fn refuse_shared_hold(
     command: &PauseArgs,
     files: AllFilesArgs,
     selection: &OutboxSelection,
+    scope: &HintScope,
 ) -> Result<(), CommandError> {
     let Some(key) = command.of.key() else { return Ok(()) };
 
@@ -196,7 +218,7 @@ fn refuse_shared_hold(
     let (preview, mut is_held) = (command.hands.preview(), false);
     let would_resume = |outbox: &SelectedOutbox| {
         let note_hold = |outcome| is_held |= matches!(outcome, OperationOutcome::Resumed(report) if report.pauses == 0);
-        match preview.run_or_skip(&outbox.location, command.taking, &operation, note_hold) {
+        match preview.run_or_skip(&outbox.location, command.taking, &operation, note_hold, scope) {
             Ok(()) => Ok(true),
             Err(NotDone::Failed(error)) => Err(error),
             Err(_) => Ok(false),
@@ -204,8 +226,10 @@ fn refuse_shared_hold(
     };
     let ambiguity = files.find_ambiguity(Some(key), &selection.opened_for(&command.destination)?, would_resume)?;
 
-    let command_line = format!("resume {} --key={}", quoted(&command.destination), quoted(key));
-    ambiguity.filter(|_| is_held).map_or(Ok(()), |ambiguity| Err(ambiguity.into_error(&command_line, &command.hands)))
+    let arguments = vec![Argument::Value(command.destination.clone()), Argument::Joined("--key".into(), key.into())];
+    ambiguity
+        .filter(|_| is_held)
+        .map_or(Ok(()), |ambiguity| Err(ambiguity.into_error("resume", arguments, &command.hands)))
 }
 
 /// Resumes in every outbox file where it is paused; it is an error when it is in none. Answers how many lines flow again.
@@ -215,6 +239,7 @@ pub(crate) fn resume_everywhere(
     scope: &OperationScope,
     hands: &AuditArgs,
     taking: HandoverArgs,
+    hint_scope: &HintScope,
 ) -> Result<(FileResults, usize), CommandError> {
     let resume = |extent| Operation::Resume { destination: destination.into(), scope: scope.clone(), extent };
     selection.warn_of_unknown_table_order();
@@ -222,12 +247,18 @@ pub(crate) fn resume_everywhere(
     let mut lines = 0;
     let results = run_in_all_files(selection, destination, &files_of(selection, destination)?, |outbox| {
         let mut has_resumed = false;
-        let result = hands.run_or_skip(&outbox.location, taking, &resume(extent_for(selection, outbox)), |outcome| {
-            if let OperationOutcome::Resumed(resumed) = outcome {
-                lines += resumed.lines;
-                has_resumed = resumed.pauses + resumed.lines > 0;
-            }
-        });
+        let result = hands.run_or_skip(
+            &outbox.location,
+            taking,
+            &resume(extent_for(selection, outbox)),
+            |outcome| {
+                if let OperationOutcome::Resumed(resumed) = outcome {
+                    lines += resumed.lines;
+                    has_resumed = resumed.pauses + resumed.lines > 0;
+                }
+            },
+            hint_scope,
+        );
         match result {
             // The pause of an unfinished command is refused too, and remains.
             Err(NotDone::Skipped(refusal)) if is_paused(&outbox.location, destination, scope)? => Err(refusal.into()),

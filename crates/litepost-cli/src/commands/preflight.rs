@@ -7,6 +7,7 @@ use clap::Args;
 use litepost::StoreError;
 use litepost::connection::{self, AccessMode};
 use litepost::schema::{self, SchemaState};
+use litepost_core::{Hint, HintScope, hint};
 use litepost_relay::config::LoadPurpose;
 use litepost_relay::stores::OutboxLocation;
 use serde::Serialize;
@@ -52,19 +53,19 @@ struct PreflightRow {
     state: String,
     /// What to do if the verdict is `Incompatible`.
     #[serde(skip)]
-    hint: Option<&'static str>,
+    hint: Option<String>,
 }
 
 /// Looks at every file.
-pub(crate) fn run(command: &PreflightCommand) -> Result<(), CommandError> {
-    let place = command.place.load_as_sqloutbox(LoadPurpose::Look).map_err(CommandError::of_deployment)?;
+pub(crate) fn run(command: &PreflightCommand, scope: &mut HintScope) -> Result<(), CommandError> {
+    let place = command.place.load_as_sqloutbox(LoadPurpose::Look, scope).map_err(CommandError::of_deployment)?;
     // A file that is not there yet is made by its first event.
     let rows: Vec<PreflightRow> = place
         .files()
         .into_iter()
         .filter(OutboxLocation::exists)
         .chain(place.unreadable_files())
-        .map(|location| check_schema(&location))
+        .map(|location| check_schema(&location, scope))
         .collect();
     if command.json {
         output::json(&serde_json::json!({ "databases": rows }))?;
@@ -88,7 +89,7 @@ pub(crate) fn run(command: &PreflightCommand) -> Result<(), CommandError> {
 /// The error for the outboxes that cannot be used, with each different hint.
 fn incompatible_error(rows: &[PreflightRow]) -> CommandError {
     let mut hints = Vec::new();
-    for hint in rows.iter().filter_map(|row| row.hint) {
+    for hint in rows.iter().filter_map(|row| row.hint.as_deref()) {
         if !hints.contains(&hint) {
             hints.push(hint);
         }
@@ -100,30 +101,28 @@ fn incompatible_error(rows: &[PreflightRow]) -> CommandError {
     CommandError::unexpected(message, hints.join("; "))
 }
 
-fn check_schema(location: &OutboxLocation) -> PreflightRow {
-    let mut incompatible_hint = NEWER_HINT;
-    let mut read = || -> Result<(SchemaVerdict, String), StoreError> {
+fn check_schema(location: &OutboxLocation, scope: &HintScope) -> PreflightRow {
+    let mut incompatible_hint = Hint::from(NEWER_HINT);
+    let mut read = || -> Result<(SchemaVerdict, Hint), StoreError> {
         let Some(path) = location.file() else {
             return match location.store().read(|_| Ok(())) {
                 Err(
                     error @ (StoreError::NotMigrated
                     | StoreError::SchemaOlder { .. }
-                    | StoreError::SchemaDamaged { .. }),
-                ) => Ok((SchemaVerdict::NeedsMigration, format!("needs `litepost migrate`: {error}"))),
+                    | StoreError::SchemaDamaged { .. }
+                    | StoreError::StaleLink { .. }),
+                ) => Ok((SchemaVerdict::NeedsMigration, hint!("needs `litepost migrate`: {error}"))),
                 Err(error @ StoreError::OutboxInOtherSchema { .. }) => {
-                    Ok((SchemaVerdict::NeedsMigration, format!("{error}; {}", error.hint())))
-                }
-                Err(StoreError::Refused { message, way_out }) if way_out == StoreError::NotMigrated.hint() => {
-                    Ok((SchemaVerdict::NeedsMigration, format!("needs `litepost migrate`: {message}")))
+                    Ok((SchemaVerdict::NeedsMigration, hint!("{error}; {}", error.hint())))
                 }
                 read => read.map(|()| (SchemaVerdict::Current, "up to date".into())),
             };
         };
         let connection = connection::open(path, AccessMode::ReadOnly)?;
         Ok(match schema::version(&connection)? {
-            SchemaState::Current(version) => (SchemaVerdict::Current, format!("up to date, schema version {version}")),
+            SchemaState::Current(version) => (SchemaVerdict::Current, hint!("up to date, schema version {version}")),
             SchemaState::Older(version) => {
-                (SchemaVerdict::NeedsMigration, format!("needs `litepost migrate`: schema version {version}"))
+                (SchemaVerdict::NeedsMigration, hint!("needs `litepost migrate`: schema version {version}"))
             }
             SchemaState::Absent if litepost::sqloutbox::is_newer(&connection)? => {
                 (SchemaVerdict::Incompatible, "written by an unsupported newer sqloutbox".into())
@@ -132,26 +131,28 @@ fn check_schema(location: &OutboxLocation) -> PreflightRow {
                 (SchemaVerdict::Current, "sqloutbox's; the relay will import it".into())
             }
             SchemaState::Absent => {
-                (SchemaVerdict::NeedsMigration, "needs `litepost migrate`: no litepost tables".into())
+                (SchemaVerdict::NeedsMigration, hint!("needs `litepost migrate`: no litepost tables"))
             }
             SchemaState::Newer(version) => {
-                (SchemaVerdict::Incompatible, format!("written by a newer litepost: schema version {version}"))
+                (SchemaVerdict::Incompatible, hint!("written by a newer litepost: schema version {version}"))
             }
             SchemaState::Damaged { missing } => {
-                (SchemaVerdict::NeedsMigration, format!("needs `litepost migrate`: {missing} is missing"))
+                (SchemaVerdict::NeedsMigration, hint!("needs `litepost migrate`: {missing} is missing"))
             }
             state => {
                 incompatible_hint = StoreError::ForeignObject { object: String::new() }.hint();
-                (SchemaVerdict::Incompatible, format!("cannot be used: {state:?}"))
+                (SchemaVerdict::Incompatible, format!("cannot be used: {state:?}").into())
             }
         })
     };
     let (verdict, state, hint) = match read() {
-        Ok((verdict, state)) => (verdict, state, (verdict == SchemaVerdict::Incompatible).then_some(incompatible_hint)),
+        Ok((verdict, state)) => {
+            (verdict, state.render(scope), (verdict == SchemaVerdict::Incompatible).then_some(incompatible_hint))
+        }
         Err(error @ StoreError::SchemaNewer { .. }) => {
-            (SchemaVerdict::Incompatible, error.to_string(), Some(NEWER_HINT))
+            (SchemaVerdict::Incompatible, error.to_string(), Some(NEWER_HINT.into()))
         }
         Err(error) => (SchemaVerdict::Incompatible, error.to_string(), Some(error.hint())),
     };
-    PreflightRow { database: location.to_string(), verdict, state, hint }
+    PreflightRow { database: location.to_string(), verdict, state, hint: hint.map(|hint| hint.render(scope)) }
 }

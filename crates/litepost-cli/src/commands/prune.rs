@@ -5,7 +5,7 @@
 
 use clap::Args;
 use litepost::lanes::{CheckpointMode, LaneStore};
-use litepost_core::Millis;
+use litepost_core::{HintScope, Millis};
 use litepost_relay::config::App;
 use litepost_relay::stores::OutboxLocation;
 use litepost_store::lanes::RetentionPolicy;
@@ -66,8 +66,8 @@ struct PruneOutput {
 }
 
 /// Prunes every file that was named.
-pub(crate) fn run(command: &PruneCommand) -> Result<(), CommandError> {
-    let selection = command.place.load_with_settings(DopplerWait::Full)?;
+pub(crate) fn run(command: &PruneCommand, scope: &mut HintScope) -> Result<(), CommandError> {
+    let selection = command.place.load_with_settings(DopplerWait::Full, scope)?;
     if !command.now {
         selection.warn_of_missing_settings("the retention that the relay has stored applies");
     }
@@ -81,7 +81,7 @@ pub(crate) fn run(command: &PruneCommand) -> Result<(), CommandError> {
     let results = file_loop::run(&selection, &outboxes, |outbox| {
         let location = &outbox.location;
         let keep = retention_of(command, outbox).map_err(|failure| failure.about(location))?;
-        crate::copies::warn_if_copy(location);
+        crate::copies::warn_if_copy(location, scope);
         let done =
             one(location, keep, selection.app_of(outbox), command.vacuum).map_err(|failure| failure.about(location))?;
         if !command.json {
@@ -91,13 +91,16 @@ pub(crate) fn run(command: &PruneCommand) -> Result<(), CommandError> {
         Ok(())
     });
 
-    results.finish(|results| {
-        if command.json {
-            output::json(&results.add_to(serde_json::json!({ "databases": all })))
-        } else {
-            lines.finish()
-        }
-    })
+    results.finish(
+        |results| {
+            if command.json {
+                output::json(&results.add_to(serde_json::json!({ "databases": all })))
+            } else {
+                lines.finish()
+            }
+        },
+        scope,
+    )
 }
 
 /// The configured retention, or else the one that the outbox's relay has stored.

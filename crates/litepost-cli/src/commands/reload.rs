@@ -10,6 +10,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
+use litepost_core::{HintScope, hint};
 use litepost_relay::config::LoadPurpose;
 use litepost_relay::stores::OutboxLocation;
 use litepost_store::health::{HealthFinding, HealthProblem};
@@ -66,15 +67,15 @@ struct ReloadOutput {
 }
 
 /// Checks the file, tells the relay, waits for its answer.
-pub(crate) fn run(command: &ReloadCommand) -> Result<(), CommandError> {
-    let config = places::config(command.config.as_deref(), LoadPurpose::Deliver)?;
-    report::findings(&config.source, &config.warnings);
+pub(crate) fn run(command: &ReloadCommand, scope: &mut HintScope) -> Result<(), CommandError> {
+    let config = places::config(command.config.as_deref(), LoadPurpose::Deliver, scope)?;
+    report::findings(&config.source, &config.warnings, scope);
     let mut files: Vec<OutboxLocation> =
         config.files().into_iter().map(|file| file.location).filter(OutboxLocation::exists).collect();
     files.dedup();
     let pids = find_relays(command.pid, &files, command.timeout)?;
     let older = older::count_older_events(&config, true);
-    report::findings(&config.source, &older.iter().map(older::OlderEventTotals::warning).collect::<Vec<_>>());
+    report::findings(&config.source, &older.iter().map(older::OlderEventTotals::warning).collect::<Vec<_>>(), scope);
     let before: BTreeMap<&OutboxLocation, i64> = files.iter().filter_map(|file| Some((file, newest(file)?))).collect();
     for &pid in &pids {
         signal(pid)?;
@@ -103,7 +104,7 @@ pub(crate) fn run(command: &ReloadCommand) -> Result<(), CommandError> {
         }
         std::thread::sleep(LOOK_EVERY);
     }
-    let waiting = changes::wait_until_applied(&config, &served(answers.values()), deadline);
+    let waiting = changes::wait_until_applied(&config, &served(answers.values()), deadline, scope);
     let answer = |(pid, mut detail): (u32, serde_json::Value)| {
         let own = served([&detail]);
         let waiting: Vec<_> = waiting.iter().filter(|change| own.contains(&*change.destination)).collect();
@@ -115,12 +116,12 @@ pub(crate) fn run(command: &ReloadCommand) -> Result<(), CommandError> {
         if !waiting.is_empty() {
             (detail["settled"], detail["waiting"]) = (false.into(), serde_json::json!(waiting));
         }
-        let stalled = stalled(&files, &detail);
+        let stalled = stalled(&files, &detail, scope);
         detail.as_object_mut().map(|detail| detail.insert("stalled".into(), stalled.into()));
         ReloadOutput { pid, detail }
     };
     let answers: Vec<ReloadOutput> = answers.into_iter().map(answer).collect();
-    print_results(&answers, command.json)
+    print_results(&answers, command.json, scope)
 }
 
 /// The destinations that relays run after their reload.
@@ -133,7 +134,7 @@ fn served<'a>(details: impl IntoIterator<Item = &'a serde_json::Value>) -> BTree
 }
 
 /// The relay's destinations that wait for an operator, and why.
-fn stalled(files: &[OutboxLocation], detail: &serde_json::Value) -> Vec<serde_json::Value> {
+fn stalled(files: &[OutboxLocation], detail: &serde_json::Value, scope: &HintScope) -> Vec<serde_json::Value> {
     let (own, kept, began) = (served([detail]), distinct(&detail["kept"]), clock::start());
     loop {
         let statuses = files.iter().filter_map(|file| Some((file, store::status(file).ok()?)));
@@ -142,11 +143,11 @@ fn stalled(files: &[OutboxLocation], detail: &serde_json::Value) -> Vec<serde_js
         for (file, found) in destinations.filter(|(_, found)| own.contains(&*found.destination)) {
             let error = match found.problems.iter().find(|problem| problem.condition() == DestinationCondition::Stopped)
             {
-                Some(HealthProblem::Stopped { error }) => error.clone(),
-                Some(problem) => HealthFinding::of(problem, &found.destination).to_string(),
+                Some(HealthProblem::Stopped { error }) => error.render(&scope.about(file)),
+                Some(problem) => HealthFinding::of(problem, &found.destination).render(&scope.about(file)).to_string(),
                 None => continue,
             };
-            stopped.insert(found.destination, crate::hints::for_outbox(&error, &file.to_string()));
+            stopped.insert(found.destination, error);
         }
         if stopped.keys().all(|name| kept.contains(&name.as_str())) || began.elapsed() >= RECOVERY_TIMEOUT {
             let entry = |(name, error): (String, String)| serde_json::json!({ "destination": name, "error": error });
@@ -156,7 +157,7 @@ fn stalled(files: &[OutboxLocation], detail: &serde_json::Value) -> Vec<serde_js
     }
 }
 
-fn print_results(answers: &[ReloadOutput], json: bool) -> Result<(), CommandError> {
+fn print_results(answers: &[ReloadOutput], json: bool, scope: &HintScope) -> Result<(), CommandError> {
     if json {
         output::json(&answers)?;
     }
@@ -167,7 +168,7 @@ fn print_results(answers: &[ReloadOutput], json: bool) -> Result<(), CommandErro
             all = false;
             report::error(
                 &format!("relay {pid} rejected the configuration: {}", output::harmless(error)),
-                "fix the configuration and run `litepost reload` again",
+                &hint!("fix the configuration and run `litepost reload` again").render(scope),
             );
         } else if !json {
             let mut out = output::BufferedStdout::new();
@@ -181,14 +182,14 @@ fn print_results(answers: &[ReloadOutput], json: bool) -> Result<(), CommandErro
         }
         if detail["settled"] == false {
             all = false;
-            report_unfinished(*pid, &detail["waiting"]);
+            report_unfinished(*pid, &detail["waiting"], scope);
         }
         for handler in detail["broken_handlers"].as_array().into_iter().flatten() {
             all = false;
             let of = |key: &str| output::harmless(handler[key].as_str().unwrap_or_default());
             report::error(
                 &format!("cannot load the handler of {}: {}", of("destination"), of("error")),
-                "fix the error and run `litepost reload` again; delivery may stop until then, because no new process can start",
+                &hint!("fix the error and run `litepost reload` again; delivery may stop until then, because no new process can start").render(scope),
             );
         }
         for stalled in detail["stalled"].as_array().into_iter().flatten() {
@@ -196,21 +197,21 @@ fn print_results(answers: &[ReloadOutput], json: bool) -> Result<(), CommandErro
             let of = |key: &str| output::harmless(stalled[key].as_str().unwrap_or_default());
             report::error(
                 &format!("{} has stopped: {}", of("destination"), of("error")),
-                "the other changes were applied; run `litepost status` for details",
+                &hint!("the other changes were applied; run `litepost status` for details").render(scope),
             );
         }
     }
     if all { Ok(()) } else { Err(CommandError::Finding) }
 }
 
-fn report_unfinished(pid: u32, waiting: &serde_json::Value) {
-    const HINT: &str = "the relay applies the change when it can; run `litepost status` to follow it";
+fn report_unfinished(pid: u32, waiting: &serde_json::Value, scope: &HintScope) {
+    let hint = hint!("the relay applies the change when it can; run `litepost status` to follow it").render(scope);
     let Some(waiting) = waiting.as_array() else {
-        return report::error(&format!("relay {pid} is still stopping or starting some destinations"), HINT);
+        return report::error(&format!("relay {pid} is still stopping or starting some destinations"), &hint);
     };
     for change in waiting {
         let of = |key: &str| output::harmless(change[key].as_str().unwrap_or_default());
-        report::error(&format!("the change of {} is not in effect yet: {}", of("destination"), of("reason")), HINT);
+        report::error(&format!("the change of {} is not in effect yet: {}", of("destination"), of("reason")), &hint);
     }
 }
 
@@ -245,14 +246,14 @@ fn find_relays(pid: Option<u32>, files: &[OutboxLocation], timeout: Duration) ->
     if let Some(pid) = pid {
         return Err(CommandError::user(
             format!("process {pid} is not litepost's relay, or cannot reload"),
-            "name a `litepost run` process without --until-idle; see `pgrep -a litepost`",
+            hint!("name a `litepost run` process without --until-idle; see `pgrep -a litepost`"),
         ));
     }
     // An unreadable outbox hides its relay.
     files.iter().try_for_each(|file| store::read(file, |_| Ok(())))?;
     Err(CommandError::user(
         "no relay on this machine runs with these outboxes",
-        "start one with `litepost run`; if you changed `database`, name the relay with --pid",
+        hint!("start one with `litepost run`; if you changed `database`, name the relay with --pid"),
     ))
 }
 

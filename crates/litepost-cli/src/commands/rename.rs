@@ -3,6 +3,7 @@
 //! Invariant: only files are changed whose configuration lists the new name and no longer the old one.
 
 use clap::Args;
+use litepost_core::{HintScope, hint};
 use litepost_relay::config::{Destination, LoadPurpose, OutboxFile};
 use litepost_relay::rename::{RenameError, rename};
 use litepost_store::StoreError;
@@ -46,9 +47,9 @@ pub(crate) struct RenameCommand {
 }
 
 /// Moves the delivery state of each matching destination to its new name, in every outbox, and prints the results.
-pub(crate) fn run(command: &RenameCommand) -> Result<(), CommandError> {
+pub(crate) fn run(command: &RenameCommand, scope: &mut HintScope) -> Result<(), CommandError> {
     let outbox_args = OutboxArgs { config: command.config.clone(), ..OutboxArgs::default() };
-    let selection = outbox_args.load_usable(LoadPurpose::Deliver)?;
+    let selection = outbox_args.load_usable(LoadPurpose::Deliver, scope)?;
     let mut outboxes: Vec<_> = selection.each_outbox().iter().collect();
     outboxes.retain(|outbox| !renames_in(command, outbox).is_empty());
     check_renames(command, &outboxes)?;
@@ -59,7 +60,7 @@ pub(crate) fn run(command: &RenameCommand) -> Result<(), CommandError> {
     let mut entries = Vec::new();
     let mut lines = ProgressLines::default();
     let results = file_loop::run(&selection, &outboxes, |outbox| {
-        crate::copies::warn_if_copy(&outbox.location);
+        crate::copies::warn_if_copy(&outbox.location, scope);
         for (file, old_name, destination) in renames_in(command, outbox) {
             let Some(is_changed) = rename_in_outbox(command, file, &old_name, destination)? else { continue };
             let new_name = &*destination.name;
@@ -74,15 +75,18 @@ pub(crate) fn run(command: &RenameCommand) -> Result<(), CommandError> {
     });
     if entries.is_empty() && results.is_complete() {
         let message = format!("no outbox of {} knows {}", harmless(&command.new), harmless(&command.old));
-        return Err(CommandError::user(message, "check the old name; `litepost status` lists the destinations"));
+        return Err(CommandError::user(message, hint!("check the old name; `litepost status` lists the destinations")));
     }
 
-    results.with_partial_work(!entries.is_empty()).finish(|results| {
-        if command.json {
-            return output::json(&results.add_to(json!({ "dry_run": audit.dry_run, "renamed": entries })));
-        }
-        lines.finish()
-    })?;
+    results.with_partial_work(!entries.is_empty()).finish(
+        |results| {
+            if command.json {
+                return output::json(&results.add_to(json!({ "dry_run": audit.dry_run, "renamed": entries })));
+            }
+            lines.finish()
+        },
+        scope,
+    )?;
     // The relay would not deliver from a file that keeps the old name.
     if is_any_unreadable { Err(CommandError::Finding) } else { Ok(()) }
 }
@@ -117,7 +121,7 @@ fn check_renames(command: &RenameCommand, outboxes: &[&SelectedOutbox]) -> Resul
     if let Some((_, old_name, destination)) = renames.iter().find(|(.., destination)| destination.is_replica()) {
         return Err(CommandError::user(
             format!("{} is a replica, which cannot be renamed", destination.name),
-            format!("keep its name, or run `litepost forget {}`; the tables are then copied again", harmless(old_name)),
+            hint!("keep its name, or run `litepost forget {}`; the tables are then copied again", harmless(old_name)),
         ));
     }
     Ok(())

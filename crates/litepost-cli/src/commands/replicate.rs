@@ -23,7 +23,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{ArgGroup, Args};
-use litepost_core::UnavailableKind;
+use litepost_core::{HintScope, UnavailableKind, hint};
 use litepost_relay::config::ConfiguredReplica;
 use litepost_replicate::{Error, Replication, TimeZones};
 use serde::Serialize;
@@ -199,7 +199,7 @@ fn parse_sequence(text: &str) -> Result<(String, String), String> {
 }
 
 /// Replicates, or does what a flag asks for.
-pub(crate) fn run(command: &ReplicateCommand) -> Result<(), CommandError> {
+pub(crate) fn run(command: &ReplicateCommand, scope: &mut HintScope) -> Result<(), CommandError> {
     if !command.surplus.is_empty() {
         return Err(CommandError::user(
             "too many arguments",
@@ -218,13 +218,13 @@ pub(crate) fn run(command: &ReplicateCommand) -> Result<(), CommandError> {
     report::unused_options("--remove", &[("--purge", command.purge && !command.remove)]);
 
     if !command.remove_source.is_empty() {
-        return names::remove_sources(command);
+        return names::remove_sources(command, scope);
     }
     if command.remove {
-        return remove::run(command);
+        return remove::run(command, scope);
     }
 
-    let config = select::load_config(command)?;
+    let config = select::load_config(command, scope)?;
     let mut replicas = select::active_replicas(&config);
     if command.overwrite {
         select::apply_overwrite(command, &mut replicas)?;
@@ -235,19 +235,19 @@ pub(crate) fn run(command: &ReplicateCommand) -> Result<(), CommandError> {
 
     let has_action = command.compares_target() || command.take_over || command.dry_run;
     if !has_action {
-        return follow::run(command, &config, &replicas);
+        return follow::run(command, &config, &replicas, scope);
     }
 
     let sources = select::source_files(command, &replicas)?;
     if command.verify || command.repair {
         names::note_sources_without_file(command, &replicas)?;
-        verify::run(command, &sources)
+        verify::run(command, &sources, scope)
     } else if command.cutover {
-        cutover::run(command, &sources)
+        cutover::run(command, &sources, scope)
     } else if command.take_over {
-        names::take_over(command, &sources)
+        names::take_over(command, &sources, scope)
     } else {
-        plan::run(command, &sources)
+        plan::run(command, &sources, scope)
     }
 }
 
@@ -290,6 +290,7 @@ fn run_on_each<T: Serialize>(
     replicas: &[ConfiguredReplica],
     action: impl Fn(&ConfiguredReplica) -> Result<T, CommandError>,
     print_result: impl Fn(&mut BufferedStdout, &str, &T) -> Result<(), CommandError>,
+    scope: &HintScope,
 ) -> Result<Vec<ReplicaResult<T>>, CommandError> {
     let mut results = Vec::new();
     let mut failures = Vec::new();
@@ -304,7 +305,7 @@ fn run_on_each<T: Serialize>(
                 results.push(ReplicaResult::new(replica, result));
             }
             Err(error) => {
-                let failure = totals::tolerate_source_failure(replica, replicas, error)?;
+                let failure = totals::tolerate_source_failure(replica, replicas, error, scope)?;
                 failures.push(ReplicaResult::new(replica, failure));
             }
         }
@@ -347,7 +348,7 @@ impl From<Error> for CommandError {
                 "repeat the command; if that fails too, stop the other process that uses the target",
             ),
             Error::Target(_) if hint.is_empty() => Self::user(message, "check the target's address, login and state"),
-            Error::Source(_) => Self::unexpected(message, "run `litepost doctor` to check the database"),
+            Error::Source(_) => Self::unexpected(message, hint!("run `litepost doctor` to check the database")),
             _ => Self::user(message, hint),
         }
     }

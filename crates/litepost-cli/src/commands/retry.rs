@@ -3,6 +3,7 @@
 //! Invariant: it works with or without a running relay, in every outbox file that knows the destination.
 
 use clap::Args;
+use litepost_core::{HintScope, hint};
 use litepost_relay::stores::OutboxLocation;
 use litepost_store::operations::{Operation, OperationOutcome, RetryReport};
 
@@ -46,9 +47,9 @@ pub(crate) struct RetryCommand {
 }
 
 /// Makes a destination's blocked keys due for another attempt now, and prints how many are due or still held.
-pub(crate) fn run(command: &RetryCommand) -> Result<(), CommandError> {
+pub(crate) fn run(command: &RetryCommand, scope: &mut HintScope) -> Result<(), CommandError> {
     let RetryCommand { place: outbox_args, taking: handover, hands: audit, .. } = command;
-    let selection = outbox_args.load_with_settings(DopplerWait::Brief)?;
+    let selection = outbox_args.load_with_settings(DopplerWait::Brief, scope)?;
     let mut outboxes = selection.of_destination(&command.destination)?;
     let mut seq = None;
     if let Some(id_or_position) = &command.seq {
@@ -70,12 +71,12 @@ pub(crate) fn run(command: &RetryCommand) -> Result<(), CommandError> {
     let results = file_loop::run(&selection, &outboxes, |outbox| {
         if command.key.is_some() {
             // The key need not be in every outbox, so this fails only if all of them refuse.
-            audit.run_or_skip(&outbox.location, *handover, &operation, &mut add_to_total)
+            audit.run_or_skip(&outbox.location, *handover, &operation, &mut add_to_total, scope)
         } else {
-            Ok(audit.run(&outbox.location, *handover, &operation, &mut add_to_total)?)
+            Ok(audit.run(&outbox.location, *handover, &operation, &mut add_to_total, scope)?)
         }
     });
-    results.finish(|results| print_total(command, &total, results, &places::locations(&outboxes)))
+    results.finish(|results| print_total(command, &total, results, &places::locations(&outboxes), scope), scope)
 }
 
 fn print_total(
@@ -83,6 +84,7 @@ fn print_total(
     total: &RetryReport,
     results: &FileResults,
     locations: &[OutboxLocation],
+    scope: &HintScope,
 ) -> Result<(), CommandError> {
     let audit = &command.hands;
     if command.json {
@@ -94,18 +96,18 @@ fn print_total(
     let verb = audit.would("retrying", "would retry");
     out.line(format_args!("{verb} {name}{}; blocked keys that are due now: {}", results.extent(), total.keys))?;
     if total.held > 0 {
-        out.line(format_args!(
-            "keys still held by a dead letter or a pause: {}; see `litepost resume --help`",
-            total.held
-        ))?;
+        out.line(
+            hint!("keys still held by a dead letter or a pause: {}; see `litepost resume --help`", total.held)
+                .render(scope),
+        )?;
     }
 
     // `complete` and `for_outbox` add the flags that select the outbox to the suggested commands.
     if total.paused && locations.len() > 1 {
-        out.line(crate::hints::complete(&format!("{name} is paused in at least one file; see `litepost status`")))?;
+        out.line(hint!("{name} is paused in at least one file; see `litepost status`").render(scope))?;
     } else if total.paused {
-        let line = format!("{name} is paused: nothing is sent until `litepost resume {name}`");
-        out.line(crate::hints::complete(&crate::hints::for_outbox(&line, &locations[0].to_string())))?;
+        let line = hint!("{name} is paused: nothing is sent until `litepost resume {name}`");
+        out.line(line.about(&locations[0]).render(scope))?;
     }
     out.flush()
 }

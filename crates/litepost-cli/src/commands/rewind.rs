@@ -6,7 +6,7 @@ mod per_file;
 use std::sync::atomic::Ordering;
 
 use clap::Args;
-use litepost_core::Seq;
+use litepost_core::{HintScope, Seq};
 use litepost_relay::stores::OutboxLocation;
 use litepost_store::operations::{self, RewindReport, RewindTo};
 use serde_json::json;
@@ -103,12 +103,12 @@ fn resolve_number(to: RewindTo, files: &[OutboxLocation]) -> Result<RewindTo, Co
 }
 
 /// Rewinds.
-pub(crate) fn run(command: &RewindCommand) -> Result<(), CommandError> {
+pub(crate) fn run(command: &RewindCommand, scope: &mut HintScope) -> Result<(), CommandError> {
     let name = &command.destination;
     let selection = if command.lost {
-        command.place.load_for_loss()?
+        command.place.load_for_loss(scope)?
     } else {
-        command.place.load_with_settings(DopplerWait::Full)?
+        command.place.load_with_settings(DopplerWait::Full, scope)?
     };
     let mut outboxes = selection.of_destination(name)?;
     let mut files = places::locations(&outboxes);
@@ -141,12 +141,18 @@ pub(crate) fn run(command: &RewindCommand) -> Result<(), CommandError> {
             return Err(NotDone::Interrupted);
         }
 
-        rewind.run_in(outbox, |rewound| {
-            if !command.json {
-                lines.print(describe(command, &rewound) + &output::outbox_suffix(&outbox.location, rewind.is_several));
-            }
-            done.push((outbox, rewound));
-        })
+        rewind.run_in(
+            outbox,
+            |rewound| {
+                if !command.json {
+                    lines.print(
+                        describe(command, &rewound) + &output::outbox_suffix(&outbox.location, rewind.is_several),
+                    );
+                }
+                done.push((outbox, rewound));
+            },
+            scope,
+        )
     });
 
     overtaken::warn_of_newer_statements(&delivered_tables, &done);
@@ -161,19 +167,22 @@ pub(crate) fn run(command: &RewindCommand) -> Result<(), CommandError> {
         report::warning("the files that cannot be read were not rewound", DO_NOT_REPEAT);
     }
 
-    results.with_partial_work(!done.is_empty()).finish(|results| {
-        if !command.json {
-            return lines.finish();
-        }
-        let entries = done.iter().map(|(outbox, rewound)| {
-            let mut entry = json!(rewound);
-            entry["database"] = outbox.location.to_string().into();
-            entry
-        });
-        output::json(
-            &results.add_to(json!({ "dry_run": command.hands.dry_run, "rewound": entries.collect::<Vec<_>>() })),
-        )
-    })
+    results.with_partial_work(!done.is_empty()).finish(
+        |results| {
+            if !command.json {
+                return lines.finish();
+            }
+            let entries = done.iter().map(|(outbox, rewound)| {
+                let mut entry = json!(rewound);
+                entry["database"] = outbox.location.to_string().into();
+                entry
+            });
+            output::json(
+                &results.add_to(json!({ "dry_run": command.hands.dry_run, "rewound": entries.collect::<Vec<_>>() })),
+            )
+        },
+        scope,
+    )
 }
 
 const STOP_NOTICE: &str =

@@ -25,6 +25,7 @@ use litepost::StoreError;
 use litepost::connection::{self, AccessMode};
 use litepost::schema::SchemaState;
 use litepost::sqloutbox::{ChainBreakKind, DrainLock};
+use litepost_core::{Hint, HintScope, hint};
 use litepost_relay::config::{AppOutbox, Config, LoadPurpose};
 use litepost_relay::relay::{DrainOutcome, LaneReport, OutboxConfig, Relay, RelayConfig, RunReport};
 use litepost_relay::stores::OutboxLocation;
@@ -38,7 +39,7 @@ use super::run_admin::{self, AdminArgs};
 use crate::failure::CommandError;
 use crate::platform::{self, ControlRequest, ControlRequests};
 use crate::telemetry::TelemetryGuard;
-use crate::{filesystem, hints, output, places, report};
+use crate::{filesystem, output, places, report};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -104,10 +105,10 @@ pub(crate) enum OnRunningRelay {
 }
 
 /// Runs the relay, and the application if there is one.
-pub(crate) fn run(command: &RunCommand, others: OnRunningRelay) -> Result<(), CommandError> {
+pub(crate) fn run(command: &RunCommand, others: OnRunningRelay, scope: &mut HintScope) -> Result<(), CommandError> {
     crate::workdir::remember_logical_path();
     match command.application.split_first() {
-        None => deliver(command, others),
+        None => deliver(command, others, scope),
         #[cfg(unix)]
         Some((program, arguments)) => {
             supervisor::run(program, arguments, command.config.as_deref(), command.drain_timeout)
@@ -123,7 +124,7 @@ pub(crate) fn run(command: &RunCommand, others: OnRunningRelay) -> Result<(), Co
     }
 }
 
-fn deliver(command: &RunCommand, others: OnRunningRelay) -> Result<(), CommandError> {
+fn deliver(command: &RunCommand, others: OnRunningRelay, scope: &mut HintScope) -> Result<(), CommandError> {
     if command.supervised {
         supervised::ignore_stop_signals();
     }
@@ -131,17 +132,17 @@ fn deliver(command: &RunCommand, others: OnRunningRelay) -> Result<(), CommandEr
     if command.watch && command.until_idle && !command.supervised {
         return Err(CommandError::user("--watch cannot be used with --until-idle", "give only one of them"));
     }
-    let config = places::config(command.config.as_deref(), LoadPurpose::Deliver)?;
-    report::findings(&config.source, &config.warnings);
+    let config = places::config(command.config.as_deref(), LoadPurpose::Deliver, scope)?;
+    report::findings(&config.source, &config.warnings, scope);
     let relay = config.relay_with_defaults();
     if names_nobody(&config) {
         return Err(CommandError::user(
             "the configuration names no destination, so there is nothing to deliver",
-            "add [app.NAME.sink.S] or [app.NAME.db.D]; `litepost init` writes an example",
+            hint!("add [app.NAME.sink.S] or [app.NAME.db.D]; `litepost init` writes an example"),
         ));
     }
     let _alone = if others == OnRunningRelay::End { alone(&relay)? } else { Vec::new() };
-    check_files(&config, &relay, command.any_file_system, |_| !command.until_idle)?;
+    check_files(&config, &relay, command.any_file_system, |_| !command.until_idle, scope)?;
     if command.supervised && !command.until_idle {
         supervised::detach_copies(&relay)?;
     }
@@ -157,8 +158,11 @@ fn deliver(command: &RunCommand, others: OnRunningRelay) -> Result<(), CommandEr
     };
     let listening = runtime.block_on(run_admin::start(&command.admin, &config, &relay, telemetry.meter()))?;
     let drained = (command.supervised && command.until_idle).then(|| relay.sources.clone());
-    let mut relay =
-        Relay::new(relay).when_ready(if command.supervised { supervised::report_ready } else { systemd::ready });
+    let mut relay = Relay::new(relay).config_flag(scope.selection.clone()).when_ready(if command.supervised {
+        supervised::report_ready
+    } else {
+        systemd::ready
+    });
     relay = relay.final_drain(command.timeout.filter(|_| command.supervised)).enqueues_recurring(drained.is_none());
     runtime.spawn(systemd::watchdog(relay.pulse()));
     runtime.spawn(verify_when_asked(files.clone()));
@@ -167,7 +171,7 @@ fn deliver(command: &RunCommand, others: OnRunningRelay) -> Result<(), CommandEr
         let monitoring = listening.monitoring();
         let watch = watch::CodeWatcher::new(&config, command.watch)?;
         let asked = again::ReloadContext { path, any_file_system, config, monitoring, registrar, watch };
-        runtime.spawn(again::reload_when_asked(requests, asked, relay.reloader(), files));
+        runtime.spawn(again::reload_when_asked(requests, asked, relay.reloader(), files, scope.clone()));
     }
     let stop = runtime.block_on(writers::start_unless_stopped(writers, stop_requested(command)))?;
     let _readiness = (!command.supervised).then(|| runtime.spawn(systemd::ready_in_time()));
@@ -181,8 +185,8 @@ fn deliver(command: &RunCommand, others: OnRunningRelay) -> Result<(), CommandEr
     runtime.shutdown_timeout(Duration::from_millis(500));
     drop(telemetry);
     match drained.map(|sources| remaining::has_events(&sources, &done)) {
-        Some(true) => print_report(&done, command).and(Err(CommandError::Finding)),
-        None if command.until_idle => print_report(&done, command),
+        Some(true) => print_report(&done, command, scope).and(Err(CommandError::Finding)),
+        None if command.until_idle => print_report(&done, command, scope),
         _ => Ok(()),
     }
 }
@@ -232,6 +236,7 @@ fn check_files(
     relay: &RelayConfig,
     any_file_system: bool,
     waits: impl Fn(&OutboxLocation) -> bool,
+    scope: &HintScope,
 ) -> Result<(), CommandError> {
     let single = |location: &OutboxLocation| {
         config
@@ -243,7 +248,7 @@ fn check_files(
     for source in &relay.sources {
         let OutboxConfig { location, may_be_missing, .. } = &source.outbox;
         let Some(path) = location.file() else {
-            usable(location, location.store().read(|_| Ok(())), waits(location))?;
+            usable(location, location.store().read(|_| Ok(())), waits(location), scope)?;
             continue;
         };
         let is_named = *may_be_missing || single(location);
@@ -251,7 +256,7 @@ fn check_files(
             filesystem::refuse_broken(path)?;
         }
         if is_named && !(litepost_relay::replica::creates_outbox(source) && lacks_outbox(path)) {
-            usable(location, ready(path, *may_be_missing), waits(location))?;
+            usable(location, ready(path, *may_be_missing), waits(location), scope)?;
         }
     }
     Ok(())
@@ -288,7 +293,12 @@ fn ready(path: &Path, may_be_missing: bool) -> Result<(), StoreError> {
 }
 
 /// Fails unless the relay can deliver from the outbox, or may wait for it.
-fn usable(location: &OutboxLocation, looked: Result<(), StoreError>, waits: bool) -> Result<(), CommandError> {
+fn usable(
+    location: &OutboxLocation,
+    looked: Result<(), StoreError>,
+    waits: bool,
+    scope: &HintScope,
+) -> Result<(), CommandError> {
     match looked {
         Err(StoreError::Missing { .. } | StoreError::NotMigrated | StoreError::OutboxInOtherSchema { .. }) if waits => {
             Ok(())
@@ -296,7 +306,7 @@ fn usable(location: &OutboxLocation, looked: Result<(), StoreError>, waits: bool
         // The other outboxes are served meanwhile, and a supervised application may be the one to migrate.
         Err(error @ StoreError::SchemaOlder { .. }) if waits => {
             let database = location.to_string();
-            let hint = hints::complete(&hints::for_outbox(error.hint(), &database));
+            let hint = error.hint().about(&database).render(scope);
             tracing::warn!(database, hint, "waiting for the outbox to be migrated");
             Ok(())
         }
@@ -337,7 +347,7 @@ fn verify(file: &OutboxLocation) {
     }
 }
 
-fn print_report(done: &RunReport, command: &RunCommand) -> Result<(), CommandError> {
+fn print_report(done: &RunReport, command: &RunCommand, scope: &HintScope) -> Result<(), CommandError> {
     if command.json {
         output::json(done)?;
     } else {
@@ -347,15 +357,15 @@ fn print_report(done: &RunReport, command: &RunCommand) -> Result<(), CommandErr
             let is_split = done.lanes.iter().any(|other| other.destination == lane.destination && other.lane > 0);
             let mut summary = line(lane, is_split);
             if let Some(file) = lane.file.as_ref().map(|file| file.to_string_lossy()) {
-                summary = format!("{}: {}", output::harmless(&file), hints::for_outbox(&summary, &file));
+                summary = hint!("{file}: {}", summary.about(&file));
             }
-            report::say(&hints::complete(&summary));
+            report::say(&output::harmless(&summary.render(scope)));
         }
     }
     if done.drained_everything() { Ok(()) } else { Err(CommandError::Finding) }
 }
 
-fn line(lane: &LaneReport, is_split: bool) -> String {
+fn line(lane: &LaneReport, is_split: bool) -> Hint {
     let LaneReport { left_out, left_for_next_run, .. } = *lane;
     let name = if is_split { format!("{} lane {}", lane.destination, lane.lane) } else { lane.destination.clone() };
     let left_out = if left_out > 0 { format!(", {left_out} left out") } else { String::new() };
@@ -365,24 +375,24 @@ fn line(lane: &LaneReport, is_split: bool) -> String {
     };
     let delivered = format!("{name}: {} delivered, {} dead{left_out}{waiting}", lane.delivered, lane.dead);
     match &lane.drained {
-        DrainOutcome::Everything => delivered,
-        DrainOutcome::Blocked { lines } => format!(
+        DrainOutcome::Everything => delivered.into(),
+        DrainOutcome::Blocked { lines } => hint!(
             "{delivered}; {} blocked or held; see `litepost blocked`",
             output::agreeing(lines, "key is", "keys are")
         ),
         DrainOutcome::Unavailable { error } => {
-            let state = if litepost_core::DeliveryStop::read(error).is_some() { "stopped" } else { "unavailable" };
-            format!("{delivered}; {state}: {}", output::harmless(error))
+            let state = if error.stop.is_some() { "stopped" } else { "unavailable" };
+            hint!("{delivered}; {state}: {}", error.describe())
         }
-        DrainOutcome::Stalled { expected, found } => format!(
+        DrainOutcome::Stalled { expected, found } => hint!(
             "{delivered}; stopped: event {expected} is missing from the log (the next one is {found}); see `litepost status`"
         ),
-        DrainOutcome::Paused => format!("{delivered}; paused by an operator"),
+        DrainOutcome::Paused => hint!("{delivered}; paused by an operator"),
         DrainOutcome::HeldElsewhere { by } => {
             let place = HolderInfo::of(by).map(|holder| format!("process {} on {}", holder.pid, holder.host));
-            format!("{delivered}; another relay has the lane: {}", output::harmless(place.as_ref().unwrap_or(by)))
+            hint!("{delivered}; another relay has the lane: {}", output::harmless(place.as_ref().unwrap_or(by)))
         }
-        DrainOutcome::Failed { error } => format!("{delivered}; failed: {}", output::harmless(error)),
-        _ => format!("{delivered}; stopped before everything was delivered"),
+        DrainOutcome::Failed { error } => hint!("{delivered}; failed: {}", error.describe()),
+        _ => hint!("{delivered}; stopped before everything was delivered"),
     }
 }

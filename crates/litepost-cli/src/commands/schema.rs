@@ -9,6 +9,7 @@ mod postgres;
 use std::path::PathBuf;
 
 use clap::Args;
+use litepost_core::HintScope;
 use litepost_relay::config::{self, Config, LoadPurpose};
 use litepost_relay::sinks;
 
@@ -63,7 +64,7 @@ fn plain_name(text: &str) -> Result<String, &'static str> {
 }
 
 /// Prints it.
-pub(crate) fn run(command: &SchemaCommand) -> Result<(), CommandError> {
+pub(crate) fn run(command: &SchemaCommand, scope: &mut HintScope) -> Result<(), CommandError> {
     if command.target.is_none() {
         report::unused_options("--target", &[("--drop", command.drop), ("--config", command.config.is_some())]);
     }
@@ -73,7 +74,7 @@ pub(crate) fn run(command: &SchemaCommand) -> Result<(), CommandError> {
 
     let mut out = BufferedStdout::new();
     if let Some(name) = &command.target {
-        let config = places::config(command.config.as_deref(), LoadPurpose::Look)?;
+        let config = places::config(command.config.as_deref(), LoadPurpose::Look, scope)?;
         let (create, drop) = ledger(&config, name)?;
         out.line(if command.drop { drop } else { create }.trim_end())?;
     } else if command.postgres {

@@ -15,6 +15,7 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::time::Duration;
 
 use clap::Args;
+use litepost_core::{HintScope, hint};
 use litepost_relay::config::LoadPurpose;
 use litepost_store::operations::OperationScope;
 use ratatui::crossterm::event::{self, Event, KeyEventKind};
@@ -63,16 +64,16 @@ fn seconds(text: &str) -> Result<Duration, String> {
 }
 
 /// Watches until the user has seen enough.
-pub(crate) fn run(command: &TopCommand) -> Result<(), CommandError> {
+pub(crate) fn run(command: &TopCommand, scope: &mut HintScope) -> Result<(), CommandError> {
     if !(io::stdout().is_terminal() && io::stdin().is_terminal()) {
         return Err(CommandError::user(
             "top requires a terminal for standard input and output",
-            "use `litepost status`, or `litepost status --json` in scripts",
+            hint!("use `litepost status`, or `litepost status --json` in scripts"),
         ));
     }
-    let place = command.place.load_usable(LoadPurpose::Look)?;
+    let place = command.place.load_usable(LoadPurpose::Look, scope)?;
     // A mistake is told before the screen is taken.
-    let rows = status_rows::read_all(&place)?;
+    let rows = status_rows::read_all(&place, scope)?;
     let quiet = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
     let mut screen = ScreenState::new(named(&place), command.every, !command.no_color && !quiet);
     let began = clock::start();
@@ -84,9 +85,10 @@ pub(crate) fn run(command: &TopCommand) -> Result<(), CommandError> {
     let stop = crate::stop::flag_on_signal(crate::platform::StopSignals::listen_with_hangup);
     let mut terminal = RawTerminal::take()?;
     let (every, from_looks) = (command.every, inputs.clone());
-    std::thread::spawn(move || watch(place, every, began, &nudges, &from_looks));
+    let (watch_scope, mut work_scope) = (scope.clone(), scope.clone());
+    std::thread::spawn(move || watch(place, every, began, &nudges, &from_looks, &watch_scope));
     let hand = ActionRunner { place: command.place.clone(), taking: command.taking, hands: command.hands.clone() };
-    std::thread::spawn(move || hand.work(&todo, &inputs, &again));
+    std::thread::spawn(move || hand.work(&todo, &inputs, &again, &mut work_scope));
 
     terminal.show(&mut screen, &inbox, &deeds, &stop)
 }
@@ -108,14 +110,17 @@ fn watch(
     began: std::time::Instant,
     nudges: &Receiver<()>,
     inputs: &Sender<ScreenInput>,
+    scope: &HintScope,
 ) {
     loop {
         if nudges.recv_timeout(every) == Err(RecvTimeoutError::Disconnected) {
             return;
         }
         weak_spot("looking");
-        let rows =
-            place.list_again().and_then(|()| status_rows::read_all(&place)).map_err(|failure| error_line(&failure));
+        let rows = place
+            .list_again()
+            .and_then(|()| status_rows::read_all(&place, scope))
+            .map_err(|failure| error_line(&failure, scope));
         if inputs.send(ScreenInput::Looked { rows, at: began.elapsed() }).is_err() {
             return;
         }
@@ -130,22 +135,28 @@ struct ActionRunner {
 }
 
 impl ActionRunner {
-    fn work(&self, todo: &Receiver<OperatorAction>, inputs: &Sender<ScreenInput>, again: &Sender<()>) {
+    fn work(
+        &self,
+        todo: &Receiver<OperatorAction>,
+        inputs: &Sender<ScreenInput>,
+        again: &Sender<()>,
+        scope: &mut HintScope,
+    ) {
         for deed in todo {
-            let done = self.act(&deed).unwrap_or_else(|failure| error_line(&failure));
+            let done = self.act(&deed, scope).unwrap_or_else(|failure| error_line(&failure, scope));
             // The user may have left meanwhile; the deed is done all the same.
             let _ = inputs.send(ScreenInput::Done(done));
             let _ = again.send(());
         }
     }
 
-    fn act(&self, deed: &OperatorAction) -> Result<String, CommandError> {
+    fn act(&self, deed: &OperatorAction, scope: &mut HintScope) -> Result<String, CommandError> {
         weak_spot("doing");
         let (whole, hands) = (OperationScope::Destination, &self.hands);
-        let selection = self.place.load_with_settings(DopplerWait::Brief)?;
+        let selection = self.place.load_with_settings(DopplerWait::Brief, scope)?;
         Ok(match deed {
             OperatorAction::Pause(name) => {
-                let (results, new) = pause::pause_everywhere(&selection, name, &whole, hands, self.taking)?;
+                let (results, new) = pause::pause_everywhere(&selection, name, &whole, hands, self.taking, scope)?;
                 results.into_result()?;
                 if new {
                     format!("{} {name}", hands.would("paused", "would pause"))
@@ -154,7 +165,7 @@ impl ActionRunner {
                 }
             }
             OperatorAction::Resume(name) => {
-                let (results, _) = pause::resume_everywhere(&selection, name, &whole, hands, self.taking)?;
+                let (results, _) = pause::resume_everywhere(&selection, name, &whole, hands, self.taking, scope)?;
                 results.into_result()?;
                 format!("{} {name}", hands.would("resumed", "would resume"))
             }
@@ -162,10 +173,10 @@ impl ActionRunner {
     }
 }
 
-fn error_line(failure: &CommandError) -> String {
+fn error_line(failure: &CommandError, scope: &HintScope) -> String {
     match failure {
         CommandError::User { message, hint } | CommandError::Unexpected { message, hint } if !hint.is_empty() => {
-            format!("{message} ({hint})")
+            hint!("{message} ({hint})").render(scope)
         }
         _ => failure.message(),
     }
@@ -254,5 +265,5 @@ impl Drop for RawTerminal {
 }
 
 fn fault(error: &io::Error) -> CommandError {
-    CommandError::unexpected(format!("the terminal cannot be used: {error}"), "use `litepost status` instead")
+    CommandError::unexpected(format!("the terminal cannot be used: {error}"), hint!("use `litepost status` instead"))
 }

@@ -9,10 +9,11 @@ use clap::Args;
 use litepost::connection::{self, AccessMode};
 use litepost::schema::{self, SchemaState};
 use litepost::sqloutbox::{ChainBreakKind, NamespaceSurvey, survey};
+use litepost_core::{Hint, HintScope, hint};
 use litepost_relay::config::LoadPurpose;
 use litepost_relay::remote;
 use litepost_relay::stores::OutboxLocation;
-use litepost_store::verify::{LISTED_PROBLEMS_MAX, VerifyProblem, VerifyReport, verify};
+use litepost_store::verify::{LISTED_PROBLEMS_MAX, LedgerProblem, VerifyProblem, VerifyReport, verify};
 use serde::Serialize;
 
 use super::lost::{self, RecheckOutcome};
@@ -65,43 +66,54 @@ struct FileVerification {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     unchecked: Vec<String>,
     hints: Vec<String>,
-    #[serde(skip)]
-    pruned_remedies: PrunedRemedies,
+}
+
+impl FileVerification {
+    fn to_json(&self, scope: &HintScope) -> serde_json::Value {
+        let mut document = serde_json::json!(self);
+        for (index, problem) in self.found.iter().flat_map(|found| &found.problems).enumerate() {
+            if let VerifyProblem::Ledger { found: LedgerProblem::DataLost { remedy, .. }, .. } = problem {
+                document["problems"][index]["found"]["remedy"] = remedy.render(&scope.about(&self.database)).into();
+            }
+        }
+        document
+    }
 }
 
 /// The remedy of each destination that has lost events which are pruned.
 #[derive(Default)]
-struct PrunedRemedies(BTreeMap<String, String>);
+struct PrunedRemedies(BTreeMap<String, Hint>);
 
 impl PrunedRemedies {
-    /// The remedy that replaces the usual hint of `problem`.
-    fn of(&self, problem: &VerifyProblem) -> Option<String> {
-        self.0.get(lost::destination_of_loss(problem)?).cloned()
+    /// The usual hint of `problem`, unless a remedy replaces it.
+    fn hint_for(&self, problem: &VerifyProblem) -> Hint {
+        lost::destination_of_loss(problem).and_then(|name| self.0.get(name).cloned()).unwrap_or_else(|| problem.hint())
     }
 }
 
 /// Checks every file.
-pub(crate) fn run(command: &VerifyCommand) -> Result<(), CommandError> {
+pub(crate) fn run(command: &VerifyCommand, scope: &mut HintScope) -> Result<(), CommandError> {
     let purpose = if command.remote { LoadPurpose::Deliver } else { LoadPurpose::Look };
-    let place = command.place.load_as_sqloutbox(purpose)?;
+    let place = command.place.load_as_sqloutbox(purpose, scope)?;
     let (mut rows, mut failed) = (Vec::new(), false);
     // A file that cannot be read is one whose events are lost, until somebody has looked.
     for location in files(&place).into_iter().chain(place.unreadable_files()) {
-        match verify_outbox(command, &place, &location) {
+        match verify_outbox(command, &place, &location, scope) {
             Ok(row) => rows.push(row),
             Err(failure) if place.database().is_some() => return Err(failure),
             // The other files are none of this one's business.
             Err(failure) => {
-                report::failure(&failure);
+                report::failure(&failure, scope);
                 failed = true;
             }
         }
     }
     let ok = !failed && rows.iter().all(|row| row.ok);
     if command.json {
-        output::json(&serde_json::json!({ "ok": ok, "databases": rows }))?;
+        let databases = Vec::from_iter(rows.iter().map(|row| row.to_json(scope)));
+        output::json(&serde_json::json!({ "ok": ok, "databases": databases }))?;
     } else if !failed || !rows.is_empty() {
-        print_results(&rows)?;
+        print_results(&rows, scope)?;
     }
     rows.iter().for_each(note_cut_findings);
     if ok { Ok(()) } else { Err(CommandError::Finding) }
@@ -125,6 +137,7 @@ fn verify_outbox(
     command: &VerifyCommand,
     place: &OutboxSelection,
     location: &OutboxLocation,
+    scope: &HintScope,
 ) -> Result<FileVerification, CommandError> {
     let about = |error: litepost::StoreError| CommandError::from(error).about(location);
     let (old, alone) = old(location).map_err(about)?;
@@ -136,26 +149,14 @@ fn verify_outbox(
         && command.remote
         && !found.problems.iter().any(|problem| matches!(problem, VerifyProblem::Damaged { .. }))
     {
-        unchecked = compare(place, location, &mut found.problems, &mut pruned_remedies)?;
+        unchecked = compare(place, location, &mut found.problems, &mut pruned_remedies, scope)?;
     }
-    let hint_of = |problem: &VerifyProblem| match pruned_remedies.of(problem) {
-        Some(remedy) => crate::hints::complete(&crate::hints::for_outbox(&remedy, &location.to_string())),
-        None => problem.hint().to_owned(),
-    };
+    let hint_of = |problem| pruned_remedies.hint_for(problem).about(location).render(scope);
     let hints = found.iter().flat_map(|found| &found.problems).map(hint_of).collect();
     let mut unimported = unimported::find(&crate::store::ReadOnlyStore::new(location.clone()));
     unimported.retain(UnimportedRows::has_rows);
     let ok = unimported.is_empty() && found.as_ref().is_none_or(VerifyReport::is_healthy) && !old.iter().any(is_broken);
-    Ok(FileVerification {
-        database: location.to_string(),
-        ok,
-        found,
-        sqloutbox: old,
-        unimported,
-        unchecked,
-        hints,
-        pruned_remedies,
-    })
+    Ok(FileVerification { database: location.to_string(), ok, found, sqloutbox: old, unimported, unchecked, hints })
 }
 
 /// What sqloutbox has left in a file, and whether litepost has nothing in it yet.
@@ -193,6 +194,7 @@ fn compare(
     location: &OutboxLocation,
     problems: &mut Vec<VerifyProblem>,
     pruned_remedies: &mut PrunedRemedies,
+    scope: &HintScope,
 ) -> Result<Vec<String>, CommandError> {
     let mut unchecked = Vec::new();
     for outbox in place.outboxes().iter().filter(|outbox| outbox.location == *location) {
@@ -210,10 +212,10 @@ fn compare(
             {
                 unchecked.push(route.name.to_string());
             }
-            problems.extend(answer.into_problem(&route.name));
+            problems.extend(answer.into_problem(&route.name, scope));
             let is_about_it = |problem: &VerifyProblem| matches!(problem, VerifyProblem::Ledger { destination, .. } if **destination == *route.name);
             if !problems.iter().any(is_about_it) {
-                problems.extend(lost::find_dispute(location, &route.name)?);
+                problems.extend(lost::find_dispute(location, &route.name, scope)?);
             }
             lost::warn_of_earlier_loss(location, &route.name)?;
         }
@@ -221,14 +223,14 @@ fn compare(
     Ok(unchecked)
 }
 
-fn print_results(rows: &[FileVerification]) -> Result<(), CommandError> {
+fn print_results(rows: &[FileVerification], scope: &HintScope) -> Result<(), CommandError> {
     let mut out = BufferedStdout::new();
     if rows.is_empty() {
         out.line("there is no outbox file yet")?;
     }
-    for FileVerification { database, found, sqloutbox, unimported, unchecked, pruned_remedies, .. } in rows {
-        print_sqloutbox_results(&mut out, database, sqloutbox)?;
-        unimported.iter().try_for_each(|table| out.line(table.line()))?;
+    for FileVerification { database, found, sqloutbox, unimported, unchecked, hints, .. } in rows {
+        print_sqloutbox_results(&mut out, database, sqloutbox, scope)?;
+        unimported.iter().try_for_each(|table| out.line(table.line(scope)))?;
         for name in unchecked {
             out.line(format_args!(
                 "{database}: {name} was not checked, because it cannot be asked which events it has"
@@ -236,9 +238,10 @@ fn print_results(rows: &[FileVerification]) -> Result<(), CommandError> {
         }
         let Some(found) = found else { continue };
         if found.copy {
-            out.line(format_args!(
-                "{database}: a copy or backup, which a relay will not deliver from; see `litepost adopt --help`"
-            ))?;
+            out.line(
+                hint!("{database}: a copy or backup, which a relay will not deliver from; see `litepost adopt --help`")
+                    .render(scope),
+            )?;
         }
         if found.is_healthy() && (sqloutbox.iter().any(is_broken) || !unimported.is_empty()) {
             continue;
@@ -263,13 +266,11 @@ fn print_results(rows: &[FileVerification]) -> Result<(), CommandError> {
         }
         let count = found.problems.len();
         out.line(format_args!("{database}: {count} {}", if count == 1 { "finding" } else { "findings" }))?;
-        let mut shown = String::new();
-        for problem in &found.problems {
+        let mut shown = "";
+        for (problem, hint) in found.problems.iter().zip(hints) {
             out.line(format_args!("- {}", harmless(&problem.to_string())))?;
-            let next_step = pruned_remedies.of(problem).unwrap_or_else(|| problem.next_step());
-            let hint = crate::hints::for_outbox(&next_step, database);
             if hint != shown {
-                out.line(format_args!("  hint: {}", harmless(&crate::hints::complete(&hint))))?;
+                out.line(format_args!("  hint: {}", harmless(hint)))?;
                 shown = hint;
             }
         }
@@ -281,6 +282,7 @@ fn print_sqloutbox_results(
     out: &mut BufferedStdout,
     database: &str,
     namespaces: &[NamespaceSurvey],
+    scope: &HintScope,
 ) -> Result<(), CommandError> {
     for namespace in namespaces {
         out.line(format_args!(
@@ -296,11 +298,11 @@ fn print_sqloutbox_results(
             out.line(format_args!("- {}", harmless(&finding.to_string())))?;
         }
         if is_broken(namespace) {
-            out.line(format_args!(
-                "  hint: restore the row, or stop the relay and accept the loss with \
-                 `litepost import --from {} --accept-missing`",
-                harmless(&crate::hints::quoted(database))
-            ))?;
+            let hint = hint!(
+                "restore the row, or stop the relay and accept the loss with \
+                 `litepost import --from {database} --accept-missing`"
+            );
+            out.line(format_args!("  hint: {}", hint.render(scope)))?;
         }
     }
     Ok(())

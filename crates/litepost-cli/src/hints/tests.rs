@@ -1,11 +1,13 @@
-//! Checks that every command suggested by a message or a help example is accepted by the parser.
+//! Checks every command that a hint, a message or a help example suggests against the parser.
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use clap::error::ErrorKind;
-use clap::{Command, CommandFactory as _, Parser as _};
+use clap::{ArgMatches, Command, CommandFactory as _, Parser as _};
+use litepost_core::{Argument, DbDirTest, Hint, HintScope, OutboxFlag, hint};
 
-use super::with_flag;
+use super::scope_of;
 use crate::cli::Cli;
 
 /// Rust and Python sources under `directory`, without test modules.
@@ -22,15 +24,38 @@ fn sources(directory: &Path) -> Vec<PathBuf> {
     found
 }
 
-/// The commands in backticks, outside comments and docstrings.
-fn suggestions(source: &str) -> Vec<String> {
+/// The commands in backticks, outside comments and docstrings, each with whether it is in a `hint!`.
+fn suggestions(source: &str) -> Vec<(String, bool)> {
     let code = source.split("#[cfg(test)]\nmod tests {").next().unwrap();
     let code: String = code.split("\"\"\"").step_by(2).collect();
     let lines = code.lines().map(str::trim).filter(|line| !line.starts_with("//") && !line.starts_with("# "));
     // Joins continued Rust literals and adjacent Python literals.
     let text = lines.collect::<Vec<_>>().join("\n").replace("\\\n", "").replace("\"\nf\"", "").replace("\"\n\"", "");
-    let commands = text.split("`litepost ").skip(1).filter_map(|rest| rest.split_once('`'));
-    commands.map(|(command, _)| command.to_owned()).collect()
+    let text = text.replace("\\\"", "");
+    let to_suggestion = |(start, prefix): (usize, &str)| {
+        let (command, _) = text[start + prefix.len()..].split_once('`')?;
+        let (before_literal, _) = text[..start].rsplit_once('"')?;
+        let is_literal = !command.contains(['"', '\n']);
+        is_literal.then(|| (command.to_owned(), before_literal.trim_end().ends_with("hint!(")))
+    };
+    text.match_indices("`litepost ").filter_map(to_suggestion).collect()
+}
+
+/// The suggestions of the whole product, each with its file.
+fn all_suggestions() -> Vec<(PathBuf, String, bool)> {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
+    let crates = std::fs::read_dir(root.join("crates")).unwrap().map(|entry| entry.unwrap().path().join("src"));
+    let directories = crates.chain([root.join("clients/python/src")]).filter(|path| path.is_dir());
+
+    let mut found = Vec::new();
+    for path in directories.flat_map(|directory| sources(&directory)) {
+        let commands = suggestions(&std::fs::read_to_string(&path).unwrap());
+        // A command whose name is a placeholder cannot be checked.
+        let commands = commands.into_iter().filter(|(command, _)| !command.starts_with('{'));
+        found.extend(commands.map(|(command, is_hint)| (path.clone(), command, is_hint)));
+    }
+    assert!(found.len() > 200, "only {} suggestions were found", found.len());
+    found
 }
 
 /// Splits a command line into words, with a sample value for each placeholder.
@@ -69,54 +94,137 @@ fn every_help_example_parses() {
     assert_eq!(all.iter().filter_map(|line| parse_error(line)).collect::<Vec<_>>(), [""; 0]);
 }
 
-#[test]
-fn wrong_suggestions_are_detected() {
-    let source = "// `litepost comment`\n\"run `litepost resume \\\n    {name}` or `litepost resume`\"";
-    assert_eq!(suggestions(source), ["resume {name}", "resume"]);
-    assert_eq!(parse_error("resume {name}"), None);
-    for line in ["resume", "unknown", "status --unknown", "dead"] {
-        assert!(parse_error(line).is_some(), "{line}");
-    }
-}
-
-#[test]
-fn the_flag_is_added_only_where_it_is_accepted() {
-    assert_eq!(
-        with_flag("run `litepost dead list`, then `litepost run`", "--database", "it's.db", Cli::command),
-        r"run `litepost dead list --database 'it'\''s.db'`, then `litepost run`"
-    );
-    assert_eq!(with_flag("`litepost run`", "--config", "a.toml", Cli::command), "`litepost run --config a.toml`");
-    let unchanged = "`litepost init` `litepost adopt --help` `litepost migrate --database b.db` `litepost sinks` `ls`";
-    assert_eq!(with_flag(unchanged, "--database", "a.db", Cli::command), unchanged);
-}
-
-#[test]
-fn the_flag_is_added_after_quoted_arguments() {
-    assert_eq!(
-        with_flag("`litepost resume a.b --key='Ada `L` --config'`", "--config", "-a.toml", Cli::command),
-        "`litepost resume a.b --key='Ada `L` --config' --config=-a.toml`"
-    );
-}
-
-mod system {
-    use super::*;
-
-    #[test]
-    fn every_suggested_command_parses() {
-        let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
-        let crates = std::fs::read_dir(root.join("crates")).unwrap().map(|entry| entry.unwrap().path().join("src"));
-        let directories = crates.chain([root.join("clients/python/src")]).filter(|path| path.is_dir());
-        let (mut count, mut wrong) = (0, Vec::new());
-        for path in directories.flat_map(|directory| sources(&directory)) {
-            // A command whose name is a placeholder cannot be checked.
-            for line in
-                suggestions(&std::fs::read_to_string(&path).unwrap()).iter().filter(|line| !line.starts_with('{'))
-            {
-                count += 1;
-                wrong.extend(parse_error(line).map(|error| format!("{}: {error}", path.display())));
+/// The hint that `hint!` builds from one command, if each of its values is `text`, or else of the type that it needs.
+fn instantiate(template: &str, text: &str) -> Hint {
+    let mut words = template.split(' ');
+    let name = words.next().unwrap();
+    let mut arguments = Vec::new();
+    for word in words {
+        let value_of = |flag: &str| if matches!(flag, "--seq" | "--to" | "--up-to") { "1" } else { text }.to_owned();
+        let argument = match (word, word.split_once('='), arguments.last()) {
+            ("{letter_id..}" | "{replayed..}" | "{discarded..}" | "{..}", ..) if name == "dead" => {
+                Argument::Value("1".into())
             }
-        }
-        assert!(count > 50, "only {count} suggestions were found");
-        assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+            ("{..}", _, Some(Argument::Word(_))) => Argument::Value(text.into()),
+            ("{flags..}" | "{scope_flag..}", ..) | (_, Some(("--{kind}", _)), _) => {
+                Argument::Joined("--topic".into(), text.into())
+            }
+            _ if word.ends_with("..}") => continue,
+            (_, Some((flag, _)), _) => Argument::Joined(flag.into(), value_of(flag)),
+            (.., Some(Argument::Word(flag))) if word.contains('{') && flag.starts_with("--") => {
+                let option = Argument::option(flag, value_of(flag));
+                arguments.pop();
+                option
+            }
+            _ if word.contains('{') => Argument::Value(text.into()),
+            _ => Argument::word(self::words(word).concat()),
+        };
+        arguments.push(argument);
     }
+    Hint::default().then_command(name, arguments)
+}
+
+/// The words that a shell makes of a hint that is one command.
+fn paste(hint: &Hint, scope: &HintScope) -> Vec<String> {
+    let line = hint.render(scope);
+    shlex::split(&line[1..line.len() - 1]).unwrap()
+}
+
+/// The values of the innermost subcommand's arguments, as the user gave them.
+fn given_values(matches: &ArgMatches) -> Vec<String> {
+    if let Some((_, subcommand_matches)) = matches.subcommand() {
+        return given_values(subcommand_matches);
+    }
+    let values = matches.ids().flat_map(|id| matches.try_get_raw(id.as_str()).ok().flatten().into_iter().flatten());
+    values.map(|value| value.to_string_lossy().into_owned()).collect()
+}
+
+#[test]
+fn every_hint_selects_its_outbox_in_every_scope() {
+    const FILE_COMMANDS: [&str; 9] =
+        ["adopt", "blocked", "dead", "fast-forward", "resume", "retry", "rewind", "skip", "verify"];
+    let mut parser = Cli::command();
+    let mut parse = |words: &[String]| parser.try_get_matches_from_mut(words);
+    let templates = all_suggestions().into_iter().filter(|(.., is_hint)| *is_hint).map(|(_, template, _)| template);
+    let templates: std::collections::BTreeSet<_> = templates.filter(|template| !template.ends_with("--help")).collect();
+
+    for (template, text) in
+        templates.iter().flat_map(|template| ["a b", "it's \"a\" `$b`", "-a"].map(|text| (template, text)))
+    {
+        let hint = instantiate(template, text);
+        let plain_words = paste(&hint, &HintScope::default());
+        let plain_matches = parse(&plain_words).unwrap_or_else(|error| panic!("{plain_words:?}: {error}"));
+        let name = plain_words[1].as_str();
+        let has_own_outbox = template.contains("--database") || template.contains("--config");
+        let (path, tenant) = (format!("{text}.x"), format!("{text}.db"));
+
+        let selections = [
+            (OutboxFlag::Config(path.clone()), format!("--config={path}")),
+            (OutboxFlag::Database(path.clone()), format!("--database={path}")),
+            (OutboxFlag::MissingFile(path.clone()), format!("--database={path}")),
+            (OutboxFlag::Directory(path.clone()), format!("--db-dir={path}")),
+            (OutboxFlag::Pattern(format!("{path}*")), format!("--database={path}*")),
+        ];
+        for ((selection, flag), [is_one_of_several, is_table]) in
+            selections.iter().flat_map(|flag| [[false, false], [true, false], [true, true]].map(|kind| (flag, kind)))
+        {
+            let scope = HintScope {
+                selection: Some(selection.clone()),
+                has_several_outboxes: is_one_of_several,
+                is_in_db_dir: Some(DbDirTest(Arc::new(move |_| is_table))),
+                ..HintScope::default()
+            };
+            let words = paste(&hint, &scope.about(&tenant));
+            let values = given_values(&parse(&words).unwrap_or_else(|error| panic!("{words:?}: {error}")));
+            assert!(given_values(&plain_matches).iter().all(|value| values.contains(value)), "{words:?}");
+
+            let is_config = matches!(selection, OutboxFlag::Config(_));
+            let covers_all_tables = is_table && template.starts_with("rewind") && template.ends_with("--lost");
+            let needs_file =
+                is_one_of_several && FILE_COMMANDS.contains(&name) && !has_own_outbox && !covers_all_tables;
+            assert_eq!(values.contains(&tenant), needs_file, "{words:?}");
+
+            // Any other command repeats the user's flag if the parser takes it, except where that would do harm.
+            let mut words_with_flag = plain_words.clone();
+            words_with_flag
+                .insert(words.iter().position(|word| word.starts_with('-')).unwrap_or(words.len()), flag.clone());
+            let is_harmful = matches!((name, selection), ("init", _) | ("migrate", OutboxFlag::MissingFile(_)))
+                || (name == "import" || covers_all_tables) && !is_config;
+            let needs_flag = if needs_file {
+                is_config && template.contains("--lost")
+            } else {
+                !has_own_outbox && !is_harmful && parse(&words_with_flag).is_ok()
+            };
+            assert_eq!(values.iter().any(|value| value.starts_with(&path)), needs_flag, "{words:?} for {flag}");
+        }
+    }
+}
+
+#[test]
+fn a_command_outside_a_hint_parses_and_needs_no_scope() {
+    // Help, stored texts, and the errors of packages that do not know the command line.
+    let is_exempt = |path: &Path| ["clients/python"].iter().any(|part| path.to_string_lossy().contains(part));
+    let mut wrong = Vec::new();
+    for (path, command, _) in all_suggestions().into_iter().filter(|(.., is_hint)| !is_hint) {
+        wrong.extend(parse_error(&command).map(|error| format!("{}: {error}", path.display())));
+        let needs_hint = !is_exempt(&path) && !command.ends_with("--help");
+        wrong.extend(needs_hint.then(|| format!("{}: use hint! for `litepost {command}`", path.display())));
+    }
+    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+}
+
+#[test]
+fn the_scope_repeats_the_users_flag_but_no_url() {
+    let render_for = |arguments: &[&str]| {
+        let matches = Cli::command().get_matches_from(["litepost", "status"].iter().chain(arguments));
+        hint!("`litepost tail` `litepost migrate`").render(&scope_of(&matches))
+    };
+    assert_eq!(render_for(&[]), "`litepost tail` `litepost migrate`");
+    assert_eq!(render_for(&["-c", "a b"]), "`litepost tail --config 'a b'` `litepost migrate --config 'a b'`");
+    assert_eq!(render_for(&["-d", "absent.db"]), "`litepost tail --database absent.db` `litepost migrate`");
+    #[cfg(feature = "postgres")]
+    assert_eq!(
+        render_for(&["-d", "postgres://ada:secret@host/db"]),
+        "`litepost tail --database postgres://...` `litepost migrate --database postgres://...`"
+    );
 }

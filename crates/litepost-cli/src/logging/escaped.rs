@@ -8,8 +8,6 @@ use tracing_subscriber::field::{RecordFields, VisitOutput as _};
 use tracing_subscriber::fmt::FormatFields;
 use tracing_subscriber::fmt::format::{DefaultVisitor, Writer};
 
-use super::commands::restrict_to_current_file;
-
 /// Standard error for the JSON format, which leaves most of these characters as they are. Each write is a whole line.
 pub(super) struct EscapedStderr;
 
@@ -42,8 +40,7 @@ struct EscapingVisitor<'w> {
 impl Visit for EscapingVisitor<'_> {
     /// Further lines, as of a traceback, are indented so that they cannot pass for entries of the log.
     fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
-        let text = format!("{value:?}");
-        let text = escape(&restrict_to_current_file(&text).unwrap_or(text)).replace('\n', "\n    ");
+        let text = escape(&format!("{value:?}")).replace('\n', "\n    ");
         self.inner.record_debug(field, &format_args!("{text}"));
     }
 
@@ -52,7 +49,7 @@ impl Visit for EscapingVisitor<'_> {
             "message" => self.record_debug(field, &format_args!("{value}")),
             "traceback" => self.record_debug(field, &format_args!("\n{}", value.trim_end())),
             // Escaped quotes and backslashes would change a command's arguments.
-            _ if restrict_to_current_file(value).is_some() => self.record_debug(field, &format_args!("\"{value}\"")),
+            _ if value.contains(concat!('`', "litepost ")) => self.record_debug(field, &format_args!("\"{value}\"")),
             _ => self.record_debug(field, &value),
         }
     }

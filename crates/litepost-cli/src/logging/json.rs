@@ -28,8 +28,6 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> FormatEvent<S, JsonFields> for Data
         let format_without_spans = json_format.clone().with_current_span(false).with_span_list(false);
         let mut line = String::new();
         format_without_spans.format_event(context, Writer::new(&mut line), event)?;
-        // Restricts the commands that the line suggests to the outbox's file.
-        let line = super::commands::restrict_json(line);
 
         // Join the two objects as text, without the braces between them.
         let extensions = outbox_span.extensions();

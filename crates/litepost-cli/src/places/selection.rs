@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use litepost::StoreError;
 use litepost::location::PathPattern;
+use litepost_core::{HintScope, hint};
 use litepost_relay::config::{App, AppOutbox, Config, Destination, OutboxFile};
 use litepost_relay::stores::OutboxLocation;
 use litepost_store::operations::{self, CommandSelector, Operation};
@@ -15,7 +16,7 @@ use super::OutboxSource;
 use super::settings::{ConnectedFiles, DopplerWait, FlagSettings};
 use crate::failure::CommandError;
 use crate::output::harmless;
-use crate::{hints, report, store};
+use crate::{report, store};
 
 /// The outboxes that the arguments select.
 pub(crate) struct OutboxSelection {
@@ -108,8 +109,8 @@ impl OutboxSelection {
     }
 
     /// Leaves out the files of a pattern that have no outbox or cannot be read, and warns of every file that is left out.
-    pub(crate) fn skip_unusable(&mut self) {
-        self.warn_of_unreadable();
+    pub(crate) fn skip_unusable(&mut self, scope: &HintScope) {
+        self.warn_of_unreadable(scope);
 
         let OutboxSource::Config(config) = &mut self.source else { return };
         for outbox in std::mem::take(&mut self.outboxes) {
@@ -121,7 +122,7 @@ impl OutboxSelection {
                 continue;
             };
 
-            warn_of_skipped_file(&path, &error);
+            warn_of_skipped_file(&path, &error, scope);
             app.skip_file(path.clone());
             if !matches!(error, StoreError::NotMigrated | StoreError::Missing { .. }) {
                 self.unreadable.push(UnreadableFile { path, error, configured: outbox.configured });
@@ -130,8 +131,8 @@ impl OutboxSelection {
     }
 
     /// Warns of each file that is left out because it cannot be read.
-    pub(crate) fn warn_of_unreadable(&self) {
-        self.unreadable.iter().for_each(|file| warn_of_skipped_file(&file.path, &file.error));
+    pub(crate) fn warn_of_unreadable(&self, scope: &HintScope) {
+        self.unreadable.iter().for_each(|file| warn_of_skipped_file(&file.path, &file.error, scope));
     }
 
     /// Gives the files that a flag selects their settings from a configuration, by default that of the working folder.
@@ -162,11 +163,11 @@ impl OutboxSelection {
     }
 
     /// Warns with `consequence` if a flag selects the files, and their connections were needed but could not be loaded.
-    pub(crate) fn warn_of_missing_connections(&self, consequence: &str) {
+    pub(crate) fn warn_of_missing_connections(&self, consequence: &str, scope: &HintScope) {
         if let Some(config) = self.flag_settings.config().filter(|_| self.connected_files.has_failed()) {
             report::warning(
                 &harmless(&format!("the connections of {} cannot be loaded, so {consequence}", config.source.name())),
-                "run `litepost check`; if Doppler is slow, give a longer --timeout",
+                &hint!("run `litepost check`; if Doppler is slow, give a longer --timeout").render(scope),
             );
         }
     }
@@ -356,15 +357,15 @@ impl OutboxSelection {
     }
 }
 
-fn warn_of_skipped_file(path: &Path, error: &StoreError) {
-    report::say(&harmless(&format!("warning: {}", describe_skipped_file(path, error))));
+fn warn_of_skipped_file(path: &Path, error: &StoreError, scope: &HintScope) {
+    report::say(&harmless(&format!("warning: {}", describe_skipped_file(path, error, scope))));
 }
 
 /// Why a file is left out, and for one of an older format the command that upgrades it.
-pub(crate) fn describe_skipped_file(path: &Path, error: &StoreError) -> String {
+pub(crate) fn describe_skipped_file(path: &Path, error: &StoreError, scope: &HintScope) -> String {
     let name = path.display().to_string();
     if matches!(error, StoreError::SchemaOlder { .. }) {
-        format!("skipping {name}: {error}; {}", hints::complete(&hints::for_outbox(error.hint(), &name)))
+        format!("skipping {name}: {error}; {}", error.hint().about(&name).render(scope))
     } else {
         format!("skipping {name}: {error}")
     }
@@ -386,7 +387,6 @@ fn list_folder(folder: &Path) -> Result<(Vec<SelectedOutbox>, Vec<UnreadableFile
         .filter(|path| path.extension().is_some_and(|extension| extension == "db") && path.is_file())
         .collect();
     databases.sort();
-    hints::remember_several_outboxes();
 
     let mut outboxes = Vec::new();
     let mut unreadable = Vec::new();

@@ -5,14 +5,14 @@
 use std::cell::OnceCell;
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
-use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
+use litepost_core::{HintScope, hint};
 use litepost_relay::config::{App, AppOutbox, Config, ConfigError, LoadPurpose, OnCopy, OutboxFile, Severity};
 use litepost_relay::stores::OutboxLocation;
 
 use crate::failure::CommandError;
-use crate::hints::{self, quoted};
+use crate::hints::{self};
 use crate::output::harmless;
 use crate::report;
 
@@ -45,11 +45,8 @@ impl DopplerWait {
 }
 
 /// The `on_copy` that the given or the default configuration has for this outbox, however the command has selected it.
-pub(crate) fn on_copy_of(location: &OutboxLocation) -> OnCopy {
-    static SETTINGS: OnceLock<FlagSettings> = OnceLock::new();
-    let settings =
-        SETTINGS.get_or_init(|| FlagSettings::load(hints::given_config(), Some(location), DopplerWait::Brief));
-
+pub(crate) fn on_copy_of(location: &OutboxLocation, scope: &HintScope) -> OnCopy {
+    let settings = FlagSettings::load(hints::given_config(scope), Some(location), DopplerWait::Brief);
     let app =
         settings.file_at(location).and_then(|file| settings.config()?.apps.iter().find(|app| app.name == file.app));
     app.map_or_default(|app| app.on_copy)
@@ -127,10 +124,8 @@ impl FlagSettings {
         {
             let path = path.to_string_lossy();
             let cause = cause.as_ref().map_or_default(|error| format!("\n  cause: {error}"));
-            report::say(&format!(
-                "warning: {path} cannot be loaded, so {consequence}{cause}\n  hint: run `litepost check --config {}` to see why",
-                quoted(&path)
-            ));
+            let hint = hint!("run `litepost check --config {path}` to see why").render(&HintScope::default());
+            report::warning(&format!("{path} cannot be loaded, so {consequence}{cause}"), &hint);
         }
     }
 }
@@ -158,7 +153,8 @@ impl ConnectedFiles {
             Some(files.map(|file| ((file.app.clone(), file.location.clone()), file)).collect())
         });
 
-        let repeated_failure = || CommandError::user("the configuration cannot be loaded", "run `litepost check`");
+        let repeated_failure =
+            || CommandError::user("the configuration cannot be loaded", hint!("run `litepost check`"));
         files.as_ref().ok_or_else(|| load_failure.unwrap_or_else(repeated_failure))
     }
 

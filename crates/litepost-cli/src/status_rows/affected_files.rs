@@ -2,23 +2,28 @@
 
 use std::cmp::Reverse;
 
+use litepost_core::HintScope;
 use litepost_store::health::{HealthFinding, HealthProblem};
 
 use super::StatusRow;
-use crate::{hints, replicas};
+use crate::replicas;
 
 /// Describes `merged_problem`, which combines one kind of problem over all of a destination's files, in one finding.
 /// `None` unless its kind needs no separate command for each file.
 ///
 /// Where the finding names the affected files, the one that has waited longest for its turn comes first.
-pub(super) fn summarize_problem(row: &StatusRow, merged_problem: &HealthProblem) -> Option<HealthFinding> {
+pub(super) fn summarize_problem(
+    row: &StatusRow,
+    merged_problem: &HealthProblem,
+    scope: &HintScope,
+) -> Option<HealthFinding> {
     let should_name_files = match merged_problem {
         HealthProblem::AwaitingTurn { .. } | HealthProblem::NotOpened => true,
         HealthProblem::OutboxFull(_)
         | HealthProblem::Handover { .. }
         | HealthProblem::PastOutage { .. }
         | HealthProblem::OrderPostponed
-        | HealthProblem::LanesUnchanged => hints::has_several_outboxes(),
+        | HealthProblem::LanesUnchanged => scope.has_several_outboxes,
         _ => return None,
     };
 

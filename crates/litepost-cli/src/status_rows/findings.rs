@@ -2,7 +2,7 @@
 //!
 //! Invariant: a command that changes events acts only on the files that its finding names.
 
-use litepost_core::Millis;
+use litepost_core::{Argument, Hint, HintScope, Millis, hint};
 use litepost_relay::replica::ReplicaSummary;
 use litepost_store::breaker::BreakerState;
 use litepost_store::browse::WaitingEvent;
@@ -17,19 +17,18 @@ use crate::{clock, hints, output, replicas};
 pub(super) const MAX_DESCRIBED_FILES: usize = 5;
 
 /// The findings of a destination, the most urgent first, with commands that are ready to paste.
-pub(super) fn describe_row(row: &StatusRow) -> Vec<HealthFinding> {
-    let mut findings = if row.sources.len() > 1 { describe_sources(row) } else { describe_destination(row) };
-    for finding in &mut findings {
-        finding.cause = finding.cause.as_deref().map(hints::complete);
-        finding.next_step = hints::complete(&finding.next_step);
-    }
-    findings
+pub(super) fn describe_row(row: &StatusRow, scope: &HintScope) -> Vec<HealthFinding<String>> {
+    let findings = if row.sources.len() > 1 { describe_sources(row, scope) } else { describe_destination(row, scope) };
+    findings.iter().map(|finding| finding.render(scope)).collect()
 }
 
 /// The pauses that one command may end, given each file's problems: every file has them, from the same operator for the same reason.
-pub(crate) fn common_pauses<'a>(problems_by_file: impl Iterator<Item = &'a [HealthProblem]>) -> Vec<PauseRecord> {
+pub(crate) fn common_pauses<'a>(
+    problems_by_file: impl Iterator<Item = &'a [HealthProblem]>,
+    scope: &HintScope,
+) -> Vec<PauseRecord> {
     // No single command selects the files of a pattern.
-    if hints::is_pattern_given() {
+    if hints::is_pattern_given(scope) {
         return Vec::new();
     }
 
@@ -60,12 +59,12 @@ fn has_pause(pauses: &[PauseRecord], pause: &PauseRecord) -> bool {
 }
 
 /// The findings of a replica that has several source files.
-fn describe_sources(row: &StatusRow) -> Vec<HealthFinding> {
-    let mut findings = super::sources::grouped_findings(&row.sources);
+fn describe_sources(row: &StatusRow, scope: &HintScope) -> Vec<HealthFinding> {
+    let mut findings = super::sources::grouped_findings(&row.sources, scope);
 
     // Those cover only the first warning of each source.
     let merged_problems = &row.assessed;
-    for finding in merged_problems.iter().filter_map(|problem| affected_files::summarize_problem(row, problem)) {
+    for finding in merged_problems.iter().filter_map(|problem| affected_files::summarize_problem(row, problem, scope)) {
         if findings.iter().all(|other| other.kind != finding.kind) {
             findings.push(finding);
         }
@@ -74,7 +73,7 @@ fn describe_sources(row: &StatusRow) -> Vec<HealthFinding> {
 }
 
 /// The findings of any destination except a replica with several sources.
-fn describe_destination(row: &StatusRow) -> Vec<HealthFinding> {
+fn describe_destination(row: &StatusRow, scope: &HintScope) -> Vec<HealthFinding> {
     let destination = row.full_name();
     let merged_problems = &row.assessed;
     let mut findings: Vec<HealthFinding> = describe_unconfigured(row, &destination).into_iter().collect();
@@ -82,7 +81,7 @@ fn describe_destination(row: &StatusRow) -> Vec<HealthFinding> {
     // No relay will deliver to it, so its other problems have the same remedy.
     if row.configured == Some(false) && row.replica.is_none() {
         let full_outbox = merged_problems.iter().find(|problem| matches!(problem, HealthProblem::OutboxFull(_)));
-        findings.extend(full_outbox.and_then(|problem| affected_files::summarize_problem(row, problem)));
+        findings.extend(full_outbox.and_then(|problem| affected_files::summarize_problem(row, problem, scope)));
         return findings;
     }
 
@@ -103,7 +102,10 @@ fn describe_destination(row: &StatusRow) -> Vec<HealthFinding> {
     let (notices, urgent_problems): (Vec<_>, Vec<_>) =
         problems.partition(|problem| problem.severity() == Severity::Notice);
     findings.extend(
-        urgent_problems.into_iter().chain(notices).flat_map(|problem| describe_problem(row, &destination, problem)),
+        urgent_problems
+            .into_iter()
+            .chain(notices)
+            .flat_map(|problem| describe_problem(row, &destination, problem, scope)),
     );
 
     // Rows that no relay has taken over from sqloutbox's queue, although no outage or other finding explains it.
@@ -113,19 +115,24 @@ fn describe_destination(row: &StatusRow) -> Vec<HealthFinding> {
         findings.push(HealthFinding::warning(
             "sqloutbox",
             summary,
-            "if they remain there, run `litepost verify`".into(),
+            hint!("if they remain there, run `litepost verify`"),
         ));
     }
     findings
 }
 
 /// Describes a problem that is merged from all files: once, or for each file if its remedy concerns one.
-fn describe_problem(row: &StatusRow, destination: &str, merged_problem: &HealthProblem) -> Vec<HealthFinding> {
+fn describe_problem(
+    row: &StatusRow,
+    destination: &str,
+    merged_problem: &HealthProblem,
+    scope: &HintScope,
+) -> Vec<HealthFinding> {
     if matches!(merged_problem, HealthProblem::Paused(_)) && !row.outboxes.is_empty() {
-        return describe_pauses(row, destination);
+        return describe_pauses(row, destination, scope);
     }
     // Some kinds of problem, such as a full outbox, always get one summary for all files.
-    if let Some(finding) = affected_files::summarize_problem(row, merged_problem) {
+    if let Some(finding) = affected_files::summarize_problem(row, merged_problem, scope) {
         return vec![finding];
     }
 
@@ -134,21 +141,24 @@ fn describe_problem(row: &StatusRow, destination: &str, merged_problem: &HealthP
     let file_problems: Vec<_> = file_problems.collect();
     let concerns_one_file = file_problems.iter().any(|(file, problem)| match problem {
         HealthProblem::Copied | HealthProblem::Held { .. } | HealthProblem::Stopped { .. } => true,
-        // The error may suggest commands, as after a refused move of a topic. `for_outbox` adds the file to those.
-        HealthProblem::Unavailable { error } => hints::for_outbox(error, &file.database) != *error,
+        // The error may suggest commands, as after a refused move of a topic.
+        HealthProblem::Unavailable { error } => {
+            let error = error.describe();
+            error.render(&scope.about(&file.database)) != error.render(scope)
+        }
         _ => false,
     });
 
     if concerns_one_file {
         describe_per_file(row, destination, &file_problems)
     } else {
-        Vec::from_iter(describe_for_all_files(row, destination, merged_problem))
+        Vec::from_iter(describe_for_all_files(row, destination, merged_problem, scope))
     }
 }
 
 /// One finding for the pauses that all files share, followed by those of the files that have further pauses.
-fn describe_pauses(row: &StatusRow, destination: &str) -> Vec<HealthFinding> {
-    let shared_pauses = common_pauses(row.outboxes.iter().map(|file| file.status.problems.as_slice()));
+fn describe_pauses(row: &StatusRow, destination: &str, scope: &HintScope) -> Vec<HealthFinding> {
+    let shared_pauses = common_pauses(row.outboxes.iter().map(|file| file.status.problems.as_slice()), scope);
     let file_problems = row.outboxes.iter().filter_map(|file| {
         let mut own_pauses = pauses_among(&file.status.problems).to_vec();
         own_pauses.retain(|pause| !has_pause(&shared_pauses, pause));
@@ -187,14 +197,12 @@ fn describe_per_file(
             _ => {}
         }
 
-        finding.cause = finding.cause.map(|cause| hints::for_outbox(&cause, &file.database));
-        finding.next_step = hints::for_outbox(&finding.next_step, &file.database);
-        findings.push(finding);
+        findings.push(finding.about(&file.database));
     }
 
     if let Some((next_file, problem)) = file_problems.get(MAX_DESCRIBED_FILES) {
         let count = output::agreeing(file_problems.len() - MAX_DESCRIBED_FILES, "more file has", "more files have");
-        let next_step = hints::for_database("see each one's commands, as with `litepost status`", &next_file.database);
+        let next_step = hint!("see each one's commands, as with `litepost status`").only_for(&next_file.database);
         let mut remainder = HealthFinding::warning(problem.kind(), format!("{count} this problem"), next_step);
         remainder.severity = problem.severity();
         findings.push(remainder);
@@ -203,7 +211,12 @@ fn describe_per_file(
 }
 
 /// One finding for a problem, whichever files have it. `None` if it needs no report.
-fn describe_for_all_files(row: &StatusRow, destination: &str, problem: &HealthProblem) -> Option<HealthFinding> {
+fn describe_for_all_files(
+    row: &StatusRow,
+    destination: &str,
+    problem: &HealthProblem,
+    scope: &HintScope,
+) -> Option<HealthFinding> {
     let mut blocked_counts = BlockedCounts::default();
     for file in &row.outboxes {
         blocked_counts.merge(&file.status.blocked_counts);
@@ -225,7 +238,10 @@ fn describe_for_all_files(row: &StatusRow, destination: &str, problem: &HealthPr
         }
         // The destination's state or its outage already shows this, and there is nothing to do.
         (HealthProblem::NoRelay { is_needed: false } | HealthProblem::Waiting { .. }, ..) => return None,
-        (HealthProblem::Unavailable { .. }, ..) => finding.next_step.extend(describe_next_attempt(row, destination)),
+        (HealthProblem::Unavailable { .. }, ..) => {
+            finding.next_step =
+                finding.next_step.then(&describe_next_attempt(row, destination, scope).unwrap_or_default());
+        }
         (HealthProblem::Rejected { .. }, Some((database, rejected_event))) => {
             let overall_summary = std::mem::take(&mut finding.summary);
             explain_blocked_topic(&mut finding, rejected_event);
@@ -242,17 +258,17 @@ fn describe_for_all_files(row: &StatusRow, destination: &str, problem: &HealthPr
 }
 
 /// A clause for a hint: until when an unavailable destination waits, and how to retry now. `None` if it does not wait.
-fn describe_next_attempt(row: &StatusRow, destination: &str) -> Option<String> {
+fn describe_next_attempt(row: &StatusRow, destination: &str, scope: &HintScope) -> Option<Hint> {
     let Millis(next_attempt_ms) = row.next_attempt?;
     let time = locate::time(next_attempt_ms);
     let time_left = output::age(next_attempt_ms - clock::wall_ms());
-    let remedy = format!("waits until {time} (in {time_left}), or run `litepost retry {destination}`");
+    let remedy = hint!("waits until {time} (in {time_left}), or run `litepost retry {destination}`");
 
     // The command cannot select all files if `--database` is a pattern.
     let can_retry_all_files =
-        !hints::is_pattern_given() && row.outboxes.iter().all(|file| file.status.problem("unavailable").is_some());
+        !hints::is_pattern_given(scope) && row.outboxes.iter().all(|file| file.status.problem("unavailable").is_some());
     if can_retry_all_files {
-        return Some(format!("; delivery {remedy}"));
+        return Some(hint!("; delivery {remedy}"));
     }
 
     // The command is limited to one waiting file. Elsewhere, a retry would use up attempts of rejected events.
@@ -262,7 +278,7 @@ fn describe_next_attempt(row: &StatusRow, destination: &str) -> Option<String> {
         0 => String::new(),
         count => format!("; {}", output::agreeing(count, "more file waits", "more files wait")),
     };
-    Some(format!("; for {database}, delivery {}{other_files_clause}", hints::for_outbox(&remedy, database)))
+    Some(hint!("; for {database}, delivery {}{other_files_clause}", remedy.about(database)))
 }
 
 /// Reports an unfinished cutover, a replica that was cut over, or an outbox that a cutover has moved.
@@ -292,12 +308,12 @@ fn describe_unconfigured(row: &StatusRow, name: &str) -> Option<HealthFinding> {
     let (summary, next_step) = if row.configured == Some(false) {
         (
             "the destination is not in the configuration, and keeps delivered events from being pruned".into(),
-            format!("run `litepost rename {name} NEW` if it was renamed, or `litepost forget {name}` to remove it"),
+            hint!("run `litepost rename {name} NEW` if it was renamed, or `litepost forget {name}` to remove it"),
         )
     } else {
         (
             format!("the destination no longer takes {file}, and keeps its events from being pruned"),
-            format!(
+            hint!(
                 "when the table's new destination has caught up, run `litepost forget {name}`, which leaves its other \
                  tables alone"
             ),
@@ -314,36 +330,36 @@ fn explain_blocked_topic(finding: &mut HealthFinding, rejected_event: &WaitingEv
         output::count(rejected_event.events, "pending event"),
         rejected_event.seq,
     );
-    finding.cause.clone_from(&rejected_event.error);
+    finding.cause = rejected_event.error.as_ref().map(Hint::from);
     finding.next_step =
         "events without a key are ordered per topic, so give them keys or, for a sink, set ordering = \"keyed\"".into();
 }
 
 /// A hint with the commands that release the events that are held behind a dead letter.
-fn release_hint(name: &str, hold: &HeldGroup) -> String {
-    let scope_flag = format!(" --{}={}", hold.scope.kind(), hints::quoted(hold.scope.name()));
+fn release_hint(name: &str, hold: &HeldGroup) -> Hint {
+    let (kind, group) = (hold.scope.kind(), hold.scope.name());
     // The id by which `litepost dead replay` selects the dead letter.
-    let letter_id = hold.holding_letter.as_ref().map_or_default(|letter| format!("{} ", letter.argument));
+    let letter_id = hold.holding_letter.as_ref().map(|letter| Argument::Value(letter.argument.clone()));
 
     // `refusal` says why the dead letter cannot be replayed in order.
     let hint_for_oldest = match &hold.refusal {
-        None if hold.is_in_doubt => format!(
+        None if hold.is_in_doubt => hint!(
             "the destination may have applied those events, so check its data for each one in `litepost dead list \
              --destination {name}`; discard those that it has, and replay the others"
         ),
-        None => format!(
-            "run `litepost dead replay {letter_id}--in-order --destination {name}{scope_flag}` to resend it in order, or \
-             `litepost resume {name}{scope_flag}` to continue without it"
+        None => hint!(
+            "run `litepost dead replay {letter_id..} --in-order --destination {name} --{kind}={group}` to resend it in order, or \
+             `litepost resume {name} --{kind}={group}` to continue without it"
         ),
-        Some(reason) => format!(
-            "run `litepost resume {name}{scope_flag}` to deliver the held events; a replay in order is not possible: {reason}"
+        Some(reason) => hint!(
+            "run `litepost resume {name} --{kind}={group}` to deliver the held events; a replay in order is not possible: {reason}"
         ),
     };
     if !hold.can_release_several {
         return hint_for_oldest;
     }
 
-    format!(
+    hint!(
         "run `litepost dead replay --in-order --destination {name}` to resend the event that holds each key, in order; \
          for the oldest key alone, {hint_for_oldest}"
     )

@@ -5,16 +5,16 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use litepost_core::{HintScope, hint};
 use litepost_relay::replica::ReplicaSummary;
 use litepost_relay::stores::OutboxLocation;
 use litepost_store::StoreError;
 use litepost_store::health::{HealthFinding, HealthProblem, Severity};
-use litepost_store::hints::for_file;
 use serde::Serialize;
 
 use super::findings::common_pauses;
-use crate::replicas::{ADOPT_SOURCE_HINT, abbreviate_list};
-use crate::{hints, output};
+use crate::output;
+use crate::replicas::{abbreviate_list, adopt_source_hint};
 
 /// The different problems that are described.
 const MAX_DESCRIBED_PROBLEMS: usize = 10;
@@ -30,9 +30,15 @@ pub(crate) struct SourceRow {
     pending_changes: u64,
     lag_ms: i64,
     /// The most urgent first.
+    #[serde(serialize_with = "serialize_findings")]
     pub(crate) problems: Vec<HealthFinding>,
     #[serde(skip)]
     assessed: Vec<HealthProblem>,
+}
+
+/// The commands that act on a source name its file, and need no configuration.
+fn serialize_findings<S: serde::Serializer>(findings: &[HealthFinding], serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.collect_seq(findings.iter().map(|finding| finding.render(&HintScope::default())))
 }
 
 impl SourceRow {
@@ -45,14 +51,14 @@ impl SourceRow {
             match problem {
                 HealthProblem::NoRelay { .. } => {
                     let next_step =
-                        "start `litepost replicate` or `litepost run`; a new process reaches each file in turn";
+                        hint!("start `litepost replicate` or `litepost run`; a new process reaches each file in turn");
                     finding =
                         HealthFinding::warning(problem.kind(), "replication is not running".into(), next_step.into());
                 }
                 HealthProblem::Unavailable { .. } => finding.next_step = "it is retried automatically".into(),
-                HealthProblem::Copied => finding.next_step = hints::for_database(ADOPT_SOURCE_HINT, &database),
+                HealthProblem::Copied => finding.next_step = adopt_source_hint().only_for(&database),
                 HealthProblem::Paused(_) | HealthProblem::Stopped { .. } => {
-                    finding.next_step = for_file(&finding.next_step, &database);
+                    finding.next_step = finding.next_step.only_for(&database);
                 }
                 _ => {}
             }
@@ -68,9 +74,9 @@ impl SourceRow {
 
     /// A file that has no outbox yet, or cannot be read.
     pub(crate) fn from_read_error(path: &Path, error: &StoreError) -> Self {
-        let mut finding = HealthFinding::warning("unreadable", "the outbox cannot be read".into(), error.hint().into());
+        let mut finding = HealthFinding::warning("unreadable", "the outbox cannot be read".into(), error.hint());
         finding.severity = Severity::Error;
-        finding.cause = Some(error.to_string());
+        finding.cause = Some(error.into());
 
         let has_no_outbox = matches!(error, StoreError::NotMigrated | StoreError::Missing { .. });
         let findings = Vec::from_iter((!has_no_outbox).then_some(finding));
@@ -92,7 +98,8 @@ impl SourceRow {
         // The relay puts the name before an error, for its log.
         let prefix = format!("{}: ", self.name.as_deref().unwrap_or_default());
         for cause in self.problems.iter_mut().filter_map(|finding| finding.cause.as_mut()) {
-            *cause = cause.strip_prefix(&prefix).unwrap_or(cause).to_owned();
+            let (prose, rest) = std::mem::take(cause).split_prose();
+            *cause = hint!("{}{rest}", prose.strip_prefix(&prefix).unwrap_or(&prose));
         }
     }
 }
@@ -115,10 +122,10 @@ pub(crate) fn describe_totals(sources: &[SourceRow]) -> String {
 
 /// One finding for each group of sources whose first problem is the same. The most severe groups come first, and among
 /// those the smallest.
-pub(crate) fn grouped_findings(sources: &[SourceRow]) -> Vec<HealthFinding> {
+pub(crate) fn grouped_findings(sources: &[SourceRow], scope: &HintScope) -> Vec<HealthFinding> {
     // Pauses that every source has get one finding, with one command that ends them.
     let raw_problems_by_source = sources.iter().map(|source| source.assessed.as_slice());
-    let shared_pauses = common_pauses(raw_problems_by_source);
+    let shared_pauses = common_pauses(raw_problems_by_source, scope);
     let shared_pause_finding = shared_pauses
         .first()
         .map(|pause| HealthFinding::of(&HealthProblem::Paused(shared_pauses.clone()), &pause.destination));
@@ -143,14 +150,14 @@ pub(crate) fn grouped_findings(sources: &[SourceRow]) -> Vec<HealthFinding> {
         HealthFinding::warning(
             "more_sources",
             format!("{}: other problems", abbreviate_list(&remaining_files)),
-            "see `litepost status --json`".into(),
+            hint!("see `litepost status --json`"),
         )
     });
 
     let add_file_names = |(mut finding, files): (HealthFinding, Vec<&str>)| {
         finding.summary = format!("{}: {}", abbreviate_list(&files), finding.summary);
         if let [file] = files[..] {
-            finding.next_step = hints::for_database(&finding.next_step, file);
+            finding.next_step = finding.next_step.only_for(file);
         }
         finding
     };

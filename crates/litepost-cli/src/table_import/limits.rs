@@ -2,6 +2,7 @@
 
 use litepost::limits::{DEFAULT_MAX_HEADER_BYTES, DEFAULT_MAX_PAYLOAD_BYTES};
 use litepost::schema;
+use litepost_core::hint;
 use litepost_store::meta;
 use rusqlite::{Connection, OptionalExtension as _};
 
@@ -62,7 +63,7 @@ pub(crate) fn require_room(outbox: &Connection, pending_rows: u64, pending_bytes
                 format!(
                     "the pending rows do not fit into the outbox: {setting} is {limit}, and the import needs {total_usage}"
                 ),
-                format!("raise {setting}, with room for new events, and run `litepost migrate`; {REPEAT_HINT}"),
+                hint!("raise {setting}, with room for new events, and run `litepost migrate`; {REPEAT_HINT}"),
             ));
         }
     }

@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 
 use clap::{Args, ValueEnum};
+use litepost_core::Argument;
 use litepost_store::quote::identifier;
 use rusqlite::{Connection, OptionalExtension as _};
 use serde::{Deserialize, Serialize};
 
 use crate::failure::CommandError;
-use crate::hints::quoted;
 
 /// The flags that describe the table.
 #[derive(Clone, Debug, Default, PartialEq, Args, Serialize, Deserialize)]
@@ -39,8 +39,8 @@ impl MappingArgs {
         Self { table: Some(table.to_owned()), ..self }
     }
 
-    /// The flags as they are typed in a shell.
-    pub(crate) fn flags(&self) -> String {
+    /// The flags that give this mapping.
+    pub(crate) fn flags(&self) -> Vec<Argument> {
         let columns: Vec<String> = self.column.iter().map(|(role, name)| format!("{}={name}", role.name())).collect();
         let flags = [
             ("table", self.table.as_slice()),
@@ -52,10 +52,7 @@ impl MappingArgs {
         ];
 
         let given_flags = flags.iter().filter(|(_, values)| !values.is_empty());
-        given_flags
-            .map(|(flag, values)| format!("--{flag}={}", quoted(&values.join(","))))
-            .collect::<Vec<_>>()
-            .join(" ")
+        given_flags.map(|(flag, values)| Argument::Joined(format!("--{flag}"), values.join(","))).collect()
     }
 }
 

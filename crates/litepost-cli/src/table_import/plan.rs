@@ -2,6 +2,7 @@
 
 use std::collections::{HashMap, HashSet};
 
+use litepost_core::{HintScope, hint};
 use rusqlite::{Connection, OptionalExtension as _, Row};
 
 use super::locator::RowLocator;
@@ -68,6 +69,7 @@ pub(crate) fn read(
     mapping: &TableMapping,
     destinations: &ImportDestinations,
     copied_rows: &[RowLocator],
+    scope: &HintScope,
 ) -> Result<ImportPlan, CommandError> {
     let mut plan = ImportPlan::default();
     let mut problems = Vec::new();
@@ -109,9 +111,10 @@ pub(crate) fn read(
         for (size, (setting, limit)) in row.payload_and_header_bytes.into_iter().zip(payload_and_header_limits) {
             plan.pending_bytes += size;
             if size > limit {
-                add_problem(&format!(
-                    "needs {size} bytes, but {setting} is {limit} (raise it and run `litepost migrate`)"
-                ));
+                add_problem(
+                    &hint!("needs {size} bytes, but {setting} is {limit} (raise it and run `litepost migrate`)")
+                        .render(scope),
+                );
             }
         }
         if held_aggregates.contains(&row.aggregate) {

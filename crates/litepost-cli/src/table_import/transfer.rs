@@ -9,6 +9,7 @@ use std::path::PathBuf;
 
 use litepost::statements::{DELETE_SETTING, READ_SETTING, SAVE_SETTING};
 use litepost::{EnqueueError, write_lock};
+use litepost_core::hint;
 use rusqlite::types::ToSqlOutput;
 use rusqlite::{Connection, OptionalExtension as _, Row, Transaction, TransactionBehavior, params, params_from_iter};
 use serde::{Deserialize, Serialize};
@@ -338,7 +339,7 @@ impl<'a> RowTransfer<'a> {
                     let error = EnqueueError::from(error);
                     CommandError::user(
                         format!("cannot import row {id:?}: {error}"),
-                        format!("{}; {REPEAT_HINT}", error.hint()),
+                        hint!("{}; {REPEAT_HINT}", error.hint()),
                     )
                 },
             )?;

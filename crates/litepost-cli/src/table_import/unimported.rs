@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use litepost::connection::{self, AccessMode};
 use litepost::statements::{READ_SETTING, SAVE_SETTING};
+use litepost_core::{Argument, Hint, HintScope, hint};
 use litepost_store::meta;
 use rusqlite::Connection;
 use serde::{Deserialize, Serialize};
@@ -14,7 +15,6 @@ use super::mapping::{ColumnRole, MappingArgs, TableMapping};
 use super::sql::{UNQUALIFIED, identifier};
 use super::triggers;
 use crate::failure::CommandError;
-use crate::hints::{complete, quoted};
 use crate::output::{self, harmless};
 use crate::store::ReadOnlyStore;
 
@@ -25,7 +25,10 @@ pub(crate) struct UnimportedRows {
     table: String,
     /// `None` if the table can no longer be read with the flags of its import.
     rows: Option<i64>,
+    /// As text, without the backticks.
     command: String,
+    #[serde(skip)]
+    import_command: Hint,
     /// One of the rows' statuses that the flags do not list, as an SQL literal.
     #[serde(skip_serializing_if = "Option::is_none")]
     unknown_status: Option<String>,
@@ -57,16 +60,16 @@ impl UnimportedRows {
         harmless(&format!("{} {}{}", self.table, facts.join(" and "), status.unwrap_or_default()))
     }
 
-    /// The import command to run, escaped for a terminal.
-    pub(crate) fn hint(&self) -> String {
+    /// The import command to run.
+    pub(crate) fn hint(&self) -> Hint {
         let status_advice =
             self.unknown_status.as_ref().map(|_| " with that status in --pending, --published or --failed");
-        format!("run `{}`{}", harmless(&self.command), status_advice.unwrap_or_default())
+        hint!("run {}{}", self.import_command, status_advice.unwrap_or_default())
     }
 
     /// The database, the problem and its hint on one line.
-    pub(crate) fn line(&self) -> String {
-        format!("{}: {}; {}", harmless(&self.database), self.describe_problem(), complete(&self.hint()))
+    pub(crate) fn line(&self, scope: &HintScope) -> String {
+        format!("{}: {}; {}", harmless(&self.database), self.describe_problem(), self.hint().render(scope))
     }
 }
 
@@ -107,19 +110,22 @@ pub(crate) fn find(store: &ReadOnlyStore) -> Vec<UnimportedRows> {
     let mut reports = Vec::new();
     for import in read_earlier_imports(outbox).unwrap_or_default() {
         let database = store.location.to_string();
-        let from_arguments = match &import.file {
+        let (from, database_flag) = match &import.file {
             Some(file) if matches!(file.try_exists(), Ok(false)) => continue,
-            Some(file) => format!("{} --database {}", quoted(&file.display().to_string()), quoted(&database)),
-            None => quoted(&database),
+            Some(file) => (file.display().to_string(), Some(Argument::option("--database", &database))),
+            None => (database.clone(), None),
         };
-        let new_report = |table: &str| UnimportedRows {
-            database: database.clone(),
-            table: table.to_owned(),
-            command: format!(
-                "litepost import --from {from_arguments} {}",
-                import.args.clone().for_table(table).flags()
-            ),
-            ..UnimportedRows::default()
+        let new_report = |table: &str| {
+            let flags = import.args.clone().for_table(table).flags();
+            let import_command = hint!("`litepost import --from {from} {database_flag..} {flags..}`");
+            let command = import_command.render(&HintScope::default()).trim_matches('`').to_owned();
+            UnimportedRows {
+                database: database.clone(),
+                table: table.to_owned(),
+                command,
+                import_command,
+                ..UnimportedRows::default()
+            }
         };
 
         let check_result = match &import.file {

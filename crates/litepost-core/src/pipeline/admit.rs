@@ -317,7 +317,7 @@ pub(super) fn not_sent_reason(
 ) -> Option<NotSentReason> {
     let (reason, error) = match &event.defect {
         Some(_) if decisions.skips.contains(&event.seq) => (DeadReason::Skipped, None),
-        Some(defect) => (DeadReason::Malformed, Some(defect.to_string())),
+        Some(defect) => (DeadReason::Malformed, Some(defect.to_string().into())),
         None if is_applied(event, order, applied) => return None,
         None if decisions.skips.contains(&event.seq) => (DeadReason::Skipped, None),
         None if decisions.pauses(event) => return Some(NotSentReason::Paused),

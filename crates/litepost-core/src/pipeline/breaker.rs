@@ -4,7 +4,7 @@
 
 use super::suspect::is_throttled;
 use super::types::{DeliveryId, LaneHealth};
-use crate::{BreakerPolicy, Millis, Unavailable, UnavailableKind};
+use crate::{BreakerPolicy, Millis, Unavailable};
 
 /// A call that takes this long is slow.
 pub(super) const HUNG_MS: i64 = 1_000;
@@ -14,8 +14,6 @@ pub(super) struct CircuitBreaker {
     policy: BreakerPolicy,
     health: LaneHealth,
     failures: u32,
-    /// The kind of the last failure.
-    kind: UnavailableKind,
     /// The probes in flight, oldest first.
     probes: Vec<BreakerProbe>,
     /// Whether another probe may follow one that hangs.
@@ -44,14 +42,7 @@ pub(super) enum BreakerPermit {
 
 impl CircuitBreaker {
     pub(super) fn new(policy: BreakerPolicy) -> Self {
-        Self {
-            policy,
-            health: LaneHealth::Closed,
-            failures: 0,
-            kind: UnavailableKind::Server,
-            probes: Vec::new(),
-            overlaps_probes: false,
-        }
+        Self { policy, health: LaneHealth::Closed, failures: 0, probes: Vec::new(), overlaps_probes: false }
     }
 
     pub(super) fn health(&self) -> &LaneHealth {
@@ -103,7 +94,7 @@ impl CircuitBreaker {
     pub(super) fn unsent(&mut self, id: DeliveryId, now: Millis) {
         self.take_probe(id);
         if let (LaneHealth::HalfOpen { error }, true) = (&self.health, self.probes.is_empty()) {
-            self.health = LaneHealth::Open { until: now, kind: self.kind, error: error.clone() };
+            self.health = LaneHealth::Open { until: now, error: error.clone() };
         }
     }
 
@@ -133,14 +124,13 @@ impl CircuitBreaker {
 
     fn open(&mut self, trouble: &Unavailable, now: Millis, chance: f64) {
         self.failures = self.failures.saturating_add(1);
-        self.kind = trouble.kind;
         let pause = self.policy.pause_ms(self.failures, trouble.retry_after_ms, chance);
         let until = match self.health {
             // An early probe must not shorten the pause that the destination has asked for.
             LaneHealth::Open { until, .. } if is_throttled(trouble) => until.max(now.plus(pause)),
             _ => now.plus(pause),
         };
-        self.health = LaneHealth::Open { until, kind: trouble.kind, error: trouble.message.clone() };
+        self.health = LaneHealth::Open { until, error: trouble.clone() };
     }
 
     /// Called once per answered delivery.
@@ -167,6 +157,7 @@ impl CircuitBreaker {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::UnavailableKind;
 
     fn trouble() -> Unavailable {
         Unavailable::new(UnavailableKind::Connect, "refused")

@@ -63,7 +63,7 @@ impl InDoubtEvents {
             "the event expired after a relay exited without saving its progress; it may have been delivered"
         };
         letter.error_code = Some(CODE.to_owned());
-        letter.error = Some(error.to_owned());
+        letter.error = Some(error.into());
         letter
     }
 }

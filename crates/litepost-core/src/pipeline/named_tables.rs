@@ -164,7 +164,7 @@ impl Pipeline {
             state: BlockedState::Backoff,
             attempts: 0,
             error_code: Some(OperatorDecisions::WAITING_FOR_TABLE.to_owned()),
-            error: Some(format!("waits for an earlier statement of the table {table}")),
+            error: Some(format!("waits for an earlier statement of the table {table}").into()),
             blocked_at: now.wall,
             next_attempt: now.wall.plus(max_delay_ms),
         };

@@ -41,13 +41,15 @@ impl Pipeline {
         let rejection = self.answered_job.apply_to(rejection);
         let verdict = self.rejection_action(&rejection, 0, 0, 0, chance);
         let (longest, holds_key) = (self.longest_ms(&rejection), self.holds_key(line, event, &rejection));
+        let Rejection { retry, retry_after_ms, .. } = rejection;
+        let (error_code, error) = rejection.into_stored();
         let mut row = BlockedGroup {
             first: seq,
             waiting: 1,
             state: BlockedState::Backoff,
-            attempts: u32::from(rejection.retry != RetryHint::Hold),
-            error_code: Some(rejection.code),
-            error: Some(rejection.message),
+            attempts: u32::from(retry != RetryHint::Hold),
+            error_code,
+            error,
             blocked_at: now.wall,
             next_attempt: now.wall,
         };
@@ -73,7 +75,7 @@ impl Pipeline {
         if hold {
             self.blocked.update(line, now, longest, |entry| {
                 entry.holds = 1;
-                entry.early.record_rejection(rejection.retry, rejection.retry_after_ms, now);
+                entry.early.record_rejection(retry, retry_after_ms, now);
             });
         }
         self.save_line(line, now.mono);
@@ -114,8 +116,7 @@ impl Pipeline {
         self.blocked.update(line, now, longest, |entry| {
             entry.row.blocked_at = blocked_at;
             entry.early.record_rejection(rejection.retry, rejection.retry_after_ms, now);
-            entry.row.error_code = Some(rejection.code);
-            entry.row.error = Some(rejection.message);
+            (entry.row.error_code, entry.row.error) = rejection.into_stored();
             entry.row.state = BlockedState::Backoff;
             match verdict {
                 RejectionAction::Again { delay_ms, hold: true } => {

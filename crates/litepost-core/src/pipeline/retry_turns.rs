@@ -12,8 +12,8 @@ use crate::{EventRef, Outcome, Rejection};
 /// Whether a statement has violated a foreign key. If the constraint is deferred, the retry needs the later statements
 /// of its group.
 pub(super) fn has_foreign_key_error(row: &BlockedGroup) -> bool {
-    let error = row.error_code.as_deref().zip(row.error.as_deref());
-    error.is_some_and(|(code, message)| Rejection::violates_foreign_key(code, message))
+    let error = row.error_code.as_deref().zip(row.error.as_ref());
+    error.is_some_and(|(code, error)| Rejection::violates_foreign_key(code, &error.message))
 }
 
 impl Pipeline {

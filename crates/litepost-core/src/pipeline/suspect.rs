@@ -15,7 +15,7 @@ use super::breaker::HUNG_MS;
 use super::slots::SentBatch;
 use super::types::{BlockedGroup, BlockedState, DeliveryOrder, LaneHealth};
 use super::{EventRef, Pipeline};
-use crate::{ClockReading, Millis, Outcome, Rejection, Seq, Unavailable, UnavailableKind};
+use crate::{ClockReading, HintScope, Millis, Outcome, Rejection, Seq, Unavailable, UnavailableKind};
 
 /// Failures of single events before other lines are tried, unless an event has been to blame before.
 const FAILURES_BEFORE_SEARCH: u32 = 3;
@@ -226,7 +226,8 @@ impl Pipeline {
         }
         let (set_aside, tolerated) = if was_aside { (true, false) } else { self.note_failure(delivery, closed, now) };
         if set_aside {
-            let rejection = Rejection::hold(UNANSWERED, &trouble.message);
+            let message = trouble.message.clone() + &trouble.hint.render(&HintScope::default());
+            let rejection = Rejection::hold(UNANSWERED, message);
             outcomes[0] = Outcome::Rejected(Rejection { retry_after_ms: trouble.retry_after_ms, ..rejection });
         }
         if closed && (set_aside || (tolerated && !asks_for_pause)) {

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crate::{
-    BreakerPolicy, DeadReason, Event, EventRef, HeaderFilter, InlineStr, Lane, Millis, Ordering, OrderingGroup,
-    RetryPolicy, Seq, SeqRanges, TopicFilter, UnavailableKind,
+    BreakerPolicy, DeadReason, Event, EventError, EventRef, HeaderFilter, InlineStr, Lane, Millis, Ordering,
+    OrderingGroup, RetryPolicy, Seq, SeqRanges, TopicFilter, Unavailable,
 };
 
 /// A destination's delivery settings.
@@ -190,7 +190,7 @@ pub struct BlockedGroup {
     /// The destination's code for the last failure.
     pub error_code: Option<String>,
     /// The destination's message for the last failure.
-    pub error: Option<String>,
+    pub error: Option<EventError>,
     /// When `first` was rejected first, wall time.
     pub blocked_at: Millis,
     /// When it is tried next, wall time.
@@ -341,7 +341,7 @@ pub struct DeadLetter {
     /// The destination's code.
     pub error_code: Option<String>,
     /// The destination's message.
-    pub error: Option<String>,
+    pub error: Option<EventError>,
 }
 
 /// What the driver must do next.
@@ -393,15 +393,13 @@ pub enum LaneHealth {
     Open {
         /// When the next probe comes.
         until: Millis,
-        /// The kind of failure.
-        kind: UnavailableKind,
-        /// The destination's message.
-        error: String,
+        /// The last failure.
+        error: Unavailable,
     },
     /// A probe is in flight.
     HalfOpen {
-        /// The message that opened the breaker.
-        error: String,
+        /// The failure that opened the breaker.
+        error: Unavailable,
     },
     /// The log has a gap: events were lost. An operator decides.
     Stalled {

@@ -87,9 +87,9 @@ fn a_large_event_that_times_out_alone_is_reported_and_stays_pending() {
         fail(&mut lane, first, &timeout());
         let LaneHealth::Open { error, .. } = lane.pipeline.health() else { panic!("{:?}", lane.pipeline.health()) };
         assert_eq!(
-            error.contains("event 1 (500000 bytes) was sent alone and may be too large"),
+            error.message.contains("event 1 (500000 bytes) was sent alone and may be too large"),
             is_reported,
-            "{error}"
+            "{error:?}"
         );
         assert_eq!(lane.next_seqs().1, [1]);
     }

@@ -3,9 +3,7 @@
 use std::num::NonZeroU32;
 
 use litepost_core::pipeline::{LaneHealth, LaneState};
-use litepost_core::{
-    JobOptions, Millis, Outcome, PipelineConfig, Unavailable, UnavailableKind, split_attempt_limit, split_traceback,
-};
+use litepost_core::{JobOptions, Millis, Outcome, PipelineConfig, Unavailable, UnavailableKind};
 
 use crate::steps::{MINUTE, Steps, log, rejected, steps};
 
@@ -32,8 +30,8 @@ fn a_job_waits_exactly_its_own_delay_and_ends_at_its_own_limit() {
     }
 
     let letter = lane.settled.iter().flat_map(|settlement| &settlement.dead).next().unwrap();
-    let error = letter.error.as_deref().unwrap();
-    assert_eq!((letter.attempts, split_traceback(error), split_attempt_limit(error).1), (12, ("no", None), Some(12)));
+    let error = letter.error.as_ref().unwrap();
+    assert_eq!((letter.attempts, &*error.message, error.max_attempts.map(u32::from)), (12, "no", Some(12)));
 }
 
 #[test]

@@ -68,7 +68,7 @@ impl Bench {
             self.state.blocked.remove(&line);
         }
         self.dead.extend(settlement.dead.iter().map(|letter| (letter.seq.0, letter.reason)));
-        let said = |letter: &DeadLetter| Some((letter.seq.0, letter.error.clone()?));
+        let said = |letter: &DeadLetter| Some((letter.seq.0, letter.error.clone()?.message));
         self.said.extend(settlement.dead.iter().filter_map(said));
         self.delivered += settlement.added.delivered;
         self.pipeline.settled(settlement.id.unwrap());

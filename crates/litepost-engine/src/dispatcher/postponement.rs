@@ -7,14 +7,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use litepost_core::{LaneAssignment, Millis, Ordering};
-use litepost_store::operations::postponement::{NEXT_STEP, SUMMARY, interim_assignment};
+use litepost_store::operations::postponement::{SUMMARY, interim_assignment, next_step};
 use tokio_util::sync::CancellationToken;
 
 use crate::destination::{DestinationConfig, configured_assignment_of};
 use crate::memory::LaneMemory;
 use crate::outbox::{OpenOutbox, Outbox};
 use crate::running::running_calls;
-use crate::{clock, explain};
+use crate::{OutboxError, clock};
 
 const CHECK_EVERY: Duration = Duration::from_secs(2);
 /// A check reads the blocked keys. With many of them, the pause is this many times as long as the check.
@@ -32,25 +32,25 @@ impl AssignmentChange {
     }
 
     /// Returns the stored lane assignment if blocked events postpone the change to the configured one. Takes no lane.
-    async fn read_interim_assignment(&self) -> Result<Option<LaneAssignment>, String> {
+    async fn read_interim_assignment(&self) -> Result<Option<LaneAssignment>, OutboxError> {
         let outbox = Arc::clone(&self.outbox);
         let name = Arc::clone(&self.destination.name);
         let configured_assignment = configured_assignment_of(&self.destination);
 
         let query = move || outbox.store().read(|snapshot| interim_assignment(snapshot, &name, &configured_assignment));
-        let query_result = tokio::task::spawn_blocking(query).await.map_err(|error| error.to_string())?;
-        query_result.map_err(|error| explain(&error))
+        let query_result = tokio::task::spawn_blocking(query).await?;
+        query_result.map_err(OutboxError::from)
     }
 
     /// Checks whether blocked events postpone the change, records that in `memory`, and returns it. Warns once.
-    pub(super) async fn update_postponement(&self, memory: &LaneMemory) -> Result<bool, String> {
+    pub(super) async fn update_postponement(&self, memory: &LaneMemory) -> Result<bool, OutboxError> {
         let assignment_to_keep = self.read_interim_assignment().await?;
         let is_postponed = assignment_to_keep.is_some();
 
         let is_first_postponement =
             memory.with_assignment(&self.destination, |tracker| tracker.set_interim_assignment(assignment_to_keep));
         if is_first_postponement {
-            tracing::warn!(destination = %self.destination.name, "{SUMMARY}; {NEXT_STEP}");
+            tracing::warn!(destination = %self.destination.name, "{SUMMARY}; {}", next_step().render(self.outbox.hint_scope()));
         }
         Ok(is_postponed)
     }
@@ -62,7 +62,7 @@ impl AssignmentChange {
 
         while stop_lanes.run_until_cancelled(tokio::time::sleep(pause)).await.is_some() {
             let began_at = clock::instant();
-            let is_change_possible = self.read_interim_assignment().await == Ok(None);
+            let is_change_possible = matches!(self.read_interim_assignment().await, Ok(None));
             change_possible_since = is_change_possible.then(|| change_possible_since.unwrap_or_else(clock::mono));
 
             // A stop makes all other events wait for the running calls. No operator has asked for it now, so let the

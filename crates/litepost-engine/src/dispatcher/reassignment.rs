@@ -4,15 +4,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use litepost_store::StoreError;
-use litepost_store::operations::postponement::is_postponement;
 use litepost_store::operations::{AuditAttribution, LaneChangeReport, Operator};
 use litepost_store::routing::LanePosition;
+use litepost_store::{LaneError, StoreError};
 use tokio_util::sync::CancellationToken;
 
 use crate::assignment::AssignmentTracker;
 use crate::destination::{DestinationConfig, configured_assignment_of};
-use crate::explain;
 use crate::lane_usage::LaneUsage;
 use crate::memory::LaneMemory;
 use crate::outbox::Outbox;
@@ -33,7 +31,7 @@ pub(super) struct ReassignmentTask {
 impl ReassignmentTask {
     /// Changes the stored lane assignment, unless the handler's `trial` start fails, and records the result. Returns
     /// the error of a temporary failure.
-    pub(super) async fn run(self, trial: Option<BoxFuture<'static, bool>>) -> Option<String> {
+    pub(super) async fn run(self, trial: Option<BoxFuture<'static, bool>>) -> Option<LaneError> {
         if let Some(trial) = trial {
             let has_handler_started = self.stop.run_until_cancelled(trial).await?;
             if !has_handler_started {
@@ -54,9 +52,8 @@ impl ReassignmentTask {
         let task = self.clone();
         let change_handle =
             tokio::task::spawn_blocking(move || task.store_assignment().inspect_err(|error| task.store_refusal(error)));
-        let panic_to_error = |error: tokio::task::JoinError| {
-            Err(StoreError::Refused { message: error.to_string(), way_out: "report this as a bug" })
-        };
+        let panic_to_error =
+            |error: tokio::task::JoinError| Err(StoreError::refused(error.to_string(), "report this as a bug"));
 
         match change_handle.await.unwrap_or_else(panic_to_error) {
             Ok(LaneChangeReport { from: old_lane_count, to: new_lane_count, reordered, .. }) => {
@@ -68,19 +65,19 @@ impl ReassignmentTask {
                 }
             }
             // An event was blocked during the handover. The next registration finds that.
-            Err(error) if is_postponement(&error) => {}
+            Err(StoreError::Postponed { .. }) => {}
             Err(error) if self.is_refusal(&error) => {
-                let error = explain(&error);
+                let error = LaneError::from(&error);
                 let is_new_error =
                     self.memory.with_assignment(&self.destination, |tracker| tracker.mark_refused(&error));
                 if is_new_error {
-                    tracing::error!(%destination, %error, "cannot register the destination");
+                    tracing::error!(%destination, error = error.render(self.outbox.hint_scope()), "cannot register the destination");
                 }
             }
             Err(error) => {
                 self.stop.run_until_cancelled(tokio::time::sleep(RETRY_AFTER)).await;
                 let other_relay_took_lane = !asks_holders && matches!(error, StoreError::LaneHeld { .. });
-                return (!other_relay_took_lane).then(|| explain(&error));
+                return (!other_relay_took_lane).then(|| LaneError::from(&error));
             }
         }
         None
@@ -109,12 +106,12 @@ impl ReassignmentTask {
     /// Stores a permanent refusal to change the lanes, so that `litepost status` and the dashboard show it too. A
     /// change that blocked events only postpone does not stall the destination. Blocks.
     fn store_refusal(&self, error: &StoreError) {
-        if self.is_refusal(error) && !is_postponement(error) {
+        if self.is_refusal(error) && !matches!(error, StoreError::Postponed { .. }) {
             let write_result = self
                 .outbox
                 .store()
                 .lanes()
-                .and_then(|mut store| store.note_stalled(&self.destination.name, &explain(error)));
+                .and_then(|mut store| store.note_stalled(&self.destination.name, &LaneError::from(error).encode()));
             if let Err(error) = write_result {
                 tracing::warn!(%error, "cannot record the destination's state");
             }

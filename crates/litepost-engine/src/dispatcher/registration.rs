@@ -5,9 +5,9 @@ use std::sync::Arc;
 use litepost_store::routing::ConfiguredDestination;
 use litepost_store::{LaneWrite, StoreError, future_start};
 
+use crate::OutboxError;
 use crate::assignment::{AssignmentStep, AssignmentTracker, is_served_with_other_filter};
 use crate::destination::DestinationConfig;
-use crate::explain;
 
 pub(super) struct RegistrationRequest {
     pub(super) destination: DestinationConfig,
@@ -24,7 +24,7 @@ pub(super) enum RegistrationOutcome {
     /// An operator has forgotten the destination. Registering it again would repeat its events.
     Forgotten,
     /// The outbox has the destination, and another attempt would fail in the same way.
-    Refused(String),
+    Refused(OutboxError),
 }
 
 impl RegistrationRequest {
@@ -66,8 +66,8 @@ impl RegistrationRequest {
             });
             match result {
                 Ok(()) => self.tracker.mark_joined(),
-                Err(error @ StoreError::Refused { .. }) if is_registered => {
-                    return Ok(RegistrationOutcome::Refused(explain(&error)));
+                Err(error @ (StoreError::Refused { .. } | StoreError::Postponed { .. })) if is_registered => {
+                    return Ok(RegistrationOutcome::Refused(error.into()));
                 }
                 Err(error) => return Err(error),
             }

@@ -7,14 +7,15 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use litepost_core::HintScope;
 use litepost_store::StoreError;
 use litepost_store::lanes::{HolderInfo, LeaseClaim, holder_is_gone};
 use litepost_store::operations::{AuditAttribution, Operator};
 use litepost_store::routing::{ConfiguredDestination, OlderEvents, SinkRename, older_events};
 
 use super::DispatcherSettings;
+use crate::OutboxError;
 use crate::destination::DestinationConfig;
-use crate::explain;
 use crate::lease::{AcquireOutcome, HeartbeatWatch};
 use crate::outbox::OpenOutbox;
 use crate::report::DrainOutcome;
@@ -28,10 +29,10 @@ pub(super) struct DeferredRegistration {
 }
 
 impl DeferredRegistration {
-    pub(super) fn log_delayed_rename(&self, from: &str) {
+    pub(super) fn log_delayed_rename(&self, from: &str, scope: &HintScope) {
         let to = &self.destination.name;
         if let DrainOutcome::Failed { error } = &self.reason {
-            tracing::warn!(%from, %to, %error, "cannot rename the destination; retrying");
+            tracing::warn!(%from, %to, error = error.render(scope), "cannot rename the destination; retrying");
         } else {
             tracing::info!(%from, %to, "standing by: another relay serves the destination under another name");
         }
@@ -54,7 +55,8 @@ impl RenameWatches {
         let defer = |reason, lease_may_expire| {
             Some(DeferredRegistration { destination: destination.clone(), reason, lease_may_expire })
         };
-        let defer_failed = |error| defer(DrainOutcome::Failed { error }, /* lease_may_expire */ false);
+        let defer_failed =
+            |error: OutboxError| defer(DrainOutcome::Failed { error: error.into() }, /* lease_may_expire */ false);
 
         match self.find_remaining_holder((open_outbox, settings), destination, &rename.from).await {
             Ok(None) => {}
@@ -87,8 +89,8 @@ impl RenameWatches {
             Ok(Err(error @ StoreError::Refused { .. })) => {
                 tracing::warn!(%from, %to, %error, "cannot rename the destination; the new one takes its topics over");
             }
-            Ok(Err(error)) => return defer_failed(explain(&error)),
-            Err(error) => return defer_failed(error.to_string()),
+            Ok(Err(error)) => return defer_failed(error.into()),
+            Err(error) => return defer_failed(error.into()),
         }
 
         self.0.retain(|(watched_name, _lane), _watch| watched_name != from);
@@ -102,7 +104,7 @@ impl RenameWatches {
         (open_outbox, settings): (&OpenOutbox, &DispatcherSettings),
         destination: &DestinationConfig,
         old_name: &str,
-    ) -> Result<Option<(String, bool)>, String> {
+    ) -> Result<Option<(String, bool)>, OutboxError> {
         let writer = open_outbox.writer.handle();
         // Claim as a different owner, because a relay is granted its own lanes at once.
         let claim = LeaseClaim {

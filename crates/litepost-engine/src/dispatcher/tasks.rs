@@ -7,11 +7,14 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
+use litepost_core::HintScope;
+use litepost_store::LaneError;
 use tokio::task::{Id, JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
 
 use super::reassignment::ReassignmentTask;
+use crate::OutboxError;
 use crate::destination::DestinationConfig;
 use crate::report::{DrainOutcome, LaneReport};
 
@@ -23,13 +26,14 @@ pub(crate) struct LaneTasks {
     /// The destinations that could not be registered. They are not retried until the next reload.
     pub(crate) failed: Vec<Arc<str>>,
     /// The destinations that the outbox lacks and that could not be registered, with the error. They are retried until that succeeds.
-    pub(crate) unknown: Vec<(DestinationConfig, String)>,
+    pub(crate) unknown: Vec<(DestinationConfig, OutboxError)>,
     pub(crate) reports: Vec<LaneReport>,
     splitting: JoinSet<ReassignmentResult>,
     /// The names of the destinations in `splitting`.
     split_now: Vec<Arc<str>>,
     /// The last reassignment error that was logged.
-    told: String,
+    told: LaneError,
+    pub(crate) hint_scope: HintScope,
 }
 
 pub(crate) struct RunningDestination {
@@ -41,9 +45,13 @@ pub(crate) struct RunningDestination {
 }
 
 /// The destination of a reassignment that has ended, and the error of a temporary failure.
-type ReassignmentResult = (DestinationConfig, Option<String>);
+type ReassignmentResult = (DestinationConfig, Option<LaneError>);
 
 impl LaneTasks {
+    pub(crate) fn new(hint_scope: HintScope) -> Self {
+        Self { hint_scope, ..Self::default() }
+    }
+
     pub(crate) async fn all_ended(&mut self) {
         while let Some(done) = self.lanes.join_next_with_id().await {
             self.ended(done);
@@ -129,7 +137,7 @@ impl LaneTasks {
         match error {
             Some(error) if last_try => self.fail(&destination, &error),
             Some(error) if self.told != error => {
-                tracing::warn!(destination = %destination.name, %error, "cannot reassign lanes; retrying");
+                tracing::warn!(destination = %destination.name, error = error.render(&self.hint_scope), "cannot reassign lanes; retrying");
                 self.told = error;
             }
             _ => {}
@@ -137,8 +145,8 @@ impl LaneTasks {
     }
 
     /// Gives the destination up until the next reload.
-    pub(crate) fn fail(&mut self, destination: &DestinationConfig, error: &str) {
-        tracing::error!(destination = %destination.name, %error, "cannot register the destination");
+    pub(crate) fn fail(&mut self, destination: &DestinationConfig, error: &LaneError) {
+        tracing::error!(destination = %destination.name, error = error.render(&self.hint_scope), "cannot register the destination");
         self.reports.extend(failed_lanes(destination, error));
         self.failed.push(Arc::clone(&destination.name));
     }
@@ -155,8 +163,8 @@ impl LaneTasks {
 
 /// Reports `error` for every lane of a destination.
 #[must_use]
-pub fn failed_lanes(destination: &DestinationConfig, error: &str) -> Vec<LaneReport> {
-    unstarted_lanes(destination, &DrainOutcome::Failed { error: error.to_owned() })
+pub fn failed_lanes(destination: &DestinationConfig, error: &LaneError) -> Vec<LaneReport> {
+    unstarted_lanes(destination, &DrainOutcome::Failed { error: error.clone() })
 }
 
 pub(crate) fn unstarted_lanes(destination: &DestinationConfig, reason: &DrainOutcome) -> Vec<LaneReport> {

@@ -5,12 +5,14 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use litepost_core::{AppliedEvents, DeliveryStop, Seq, StopReason, Unavailable};
+use litepost_core::{AppliedEvents, Seq, StopReason, Unavailable};
+use litepost_store::LaneError;
 use litepost_store::lanes::Lease;
 use litepost_store::lineage::OutboxLineage;
 use litepost_store::operations::{AuditAttribution, Operator};
 
 use super::{AGAIN_AFTER, LaneTask};
+use crate::OutboxError;
 use crate::log_scope::in_current_span;
 use crate::settings::OnCopy;
 
@@ -48,11 +50,11 @@ impl LaneTask {
         !self.factory.capabilities().is_exclusive && self.should_adopt(StopReason::OutboxBehind, lease, Some(lineage))
     }
 
-    /// Releases the lane, and adopts the outbox (starts a new epoch) unless another lane does so first. `error` is the
-    /// message with which delivery has stopped.
-    pub(super) async fn adopt(&self, lease: Lease, error: &str) {
+    /// Releases the lane, and adopts the outbox (starts a new epoch) unless another lane does so first. `error` is
+    /// why delivery has stopped.
+    pub(super) async fn adopt(&self, lease: Lease, error: &LaneError) {
         self.adoptions.fetch_add(1, Ordering::Relaxed);
-        let cause = DeliveryStop::read(error).map_or(error, |stop| stop.cause).to_owned();
+        let cause = error.cause.render(self.outbox.hint_scope());
 
         let outbox = Arc::clone(&self.outbox);
         let destination = Arc::clone(&self.destination);
@@ -83,6 +85,7 @@ impl LaneTask {
             }
             Ok(None) => {}
             Err(error) => {
+                let error = error.render(self.outbox.hint_scope());
                 tracing::warn!(destination = %self.destination, error, cause, "cannot adopt the outbox; retrying");
                 self.pause(AGAIN_AFTER).await;
             }
@@ -103,14 +106,11 @@ pub(super) fn require_within_log(
     let cause = format!(
         "the destination has applied event {newest}, but the log ends at {head}: the outbox was restored from an older copy"
     );
-    Err(Unavailable::stopped(StopReason::OutboxBehind, &cause, super::RESTORED_REMEDY))
+    Err(Unavailable::stopped(StopReason::OutboxBehind, &cause, super::restored_remedy()))
 }
 
 async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, litepost_store::StoreError> + Send + 'static,
-) -> Result<T, String> {
-    tokio::task::spawn_blocking(in_current_span(work))
-        .await
-        .map_err(|error| error.to_string())?
-        .map_err(|error| crate::explain(&error))
+) -> Result<T, OutboxError> {
+    tokio::task::spawn_blocking(in_current_span(work)).await?.map_err(OutboxError::from)
 }

@@ -11,9 +11,9 @@ use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use litepost_core::{EventRef, Pipeline, Seq};
 
-use crate::clock;
-use crate::reader::{ReadError, ReaderHandle};
+use crate::reader::ReaderHandle;
 use crate::writer::WriterHandle;
+use crate::{OutboxError, clock};
 
 /// Between two attempts to claim events that an open transaction may have cancelled.
 const CLAIM_RETRY_DELAY: Duration = Duration::from_millis(50);
@@ -36,7 +36,7 @@ pub(super) async fn fetch_and_claim(
     writer: WriterHandle,
     destination: Arc<str>,
     seqs: Vec<Seq>,
-) -> Result<FetchedEvents, ReadError> {
+) -> Result<FetchedEvents, OutboxError> {
     let events = reader.fetch(seqs).await?;
     let scheduled_seqs: Arc<[Seq]> =
         events.iter().filter(|event| event.deliver_after.is_some()).map(|event| event.seq).collect();
@@ -120,7 +120,7 @@ async fn read_page(reader: &ReaderHandle, cursor: Seq) -> CancellationPage {
         Ok((seqs, clock::instant().duration_since(began_at)))
     });
     let (seqs, query_time) = timed_query.await.unwrap_or_else(|error| {
-        tracing::debug!(%error, "cannot read the cancelled events");
+        tracing::debug!(?error, "cannot read the cancelled events");
         Default::default()
     });
 

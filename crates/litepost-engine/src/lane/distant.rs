@@ -5,13 +5,12 @@ use std::sync::Arc;
 use litepost_core::{Millis, Pipeline};
 
 use super::LaneTask;
-use crate::clock;
-use crate::reader::ReadError;
+use crate::{OutboxError, clock};
 
 impl LaneTask {
     /// Loads the scheduled events that are nearly due, skipped or cancelled from the store into the pipeline, which
     /// requests one of these kinds at a time.
-    pub(super) async fn load_scheduled(&self, pipeline: &mut Pipeline) -> Result<(), ReadError> {
+    pub(super) async fn load_scheduled(&self, pipeline: &mut Pipeline) -> Result<(), OutboxError> {
         while let Some(request) = pipeline.next_scheduled_rows(clock::now()) {
             let destination = Arc::clone(&self.destination);
             let lane = self.lane.index;
@@ -24,7 +23,7 @@ impl LaneTask {
     }
 
     /// The number of blocked keys of a lane that has stopped. A drain does not count the events that are not due.
-    pub(super) async fn count_blocked(&self, pipeline: &Pipeline) -> Result<usize, ReadError> {
+    pub(super) async fn count_blocked(&self, pipeline: &Pipeline) -> Result<usize, OutboxError> {
         let is_drain = self.until_idle;
         // Events that are scheduled for the distant future stay in the store.
         let has_all_keys_in_memory = !pipeline.has_distant();

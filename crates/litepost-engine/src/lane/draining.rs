@@ -1,8 +1,9 @@
 //! When a lane that runs until it is idle gives up, and how it reports its end.
 
 use litepost_core::pipeline::LaneHealth;
-use litepost_core::{Millis, Seq};
+use litepost_core::{Millis, Seq, Unavailable};
 
+use crate::OutboxError;
 use crate::report::DrainOutcome;
 
 /// An unavailable destination gets this many tries.
@@ -22,12 +23,12 @@ pub(super) fn drain_outcome(
     health: &LaneHealth,
     blocked_groups: usize,
     has_caught_up: bool,
-    mask_payload: impl Fn(&str) -> String,
+    mask_payload: impl Fn(&Unavailable) -> Unavailable,
 ) -> DrainOutcome {
     match health {
         LaneHealth::Stalled { expected, found } => DrainOutcome::Stalled { expected: *expected, found: *found },
         LaneHealth::Open { error, .. } | LaneHealth::HalfOpen { error } => {
-            DrainOutcome::Unavailable { error: mask_payload(error) }
+            DrainOutcome::Unavailable { error: mask_payload(error).into() }
         }
         LaneHealth::Closed if blocked_groups > 0 => DrainOutcome::Blocked { lines: blocked_groups },
         LaneHealth::Closed if has_caught_up => DrainOutcome::Everything,
@@ -61,13 +62,13 @@ impl OutageCounter {
 impl super::LaneTask {
     /// Whether the log is known to end at `read_position`; false if the reader fails to answer. Refreshes `known_head`,
     /// the newest known position, if the lane has read that far.
-    pub(super) async fn log_ends_at(&self, read_position: Seq, known_head: &mut Seq) -> Result<bool, String> {
+    pub(super) async fn log_ends_at(&self, read_position: Seq, known_head: &mut Seq) -> Result<bool, OutboxError> {
         // A request for the head waits for the read in progress, so make it only when needed.
         if *known_head <= read_position {
             // In PostgreSQL, committed events may still wait in the intake table for their positions in the log.
             let outbox = std::sync::Arc::clone(&self.outbox);
             let extend_result = tokio::task::spawn_blocking(move || outbox.extend_log(read_position)).await;
-            extend_result.map_err(|error| error.to_string())?.map_err(|error| crate::explain(&error))?;
+            extend_result??;
 
             let Ok(current_head) = self.reader.head().await else { return Ok(false) };
             *known_head = current_head;

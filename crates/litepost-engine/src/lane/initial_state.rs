@@ -7,13 +7,13 @@ use litepost_core::{Millis, Ordering, Pipeline, Seq, StopReason, Unavailable};
 use litepost_store::breaker::BreakerState;
 use litepost_store::lanes::{FormerAssignment, Lease};
 use litepost_store::lineage::OutboxLineage;
-use litepost_store::{LoadedLane, future_start};
+use litepost_store::{LaneError, LoadedLane, future_start};
 
-use super::{LaneTask, RESTORED_REMEDY};
+use super::{LaneTask, restored_remedy};
 use crate::out_of_order::UnrecordedOutcomes;
 use crate::reader::EpochIdentity;
 use crate::sink::PassedPositions;
-use crate::{clock, slot};
+use crate::{OutboxError, clock, slot};
 
 /// The stored state of a lane when its lease was acquired.
 pub(crate) struct InitialLaneState {
@@ -96,7 +96,7 @@ impl LaneTask {
     pub(crate) async fn load_initial_state(
         &self,
         lease: &Lease,
-    ) -> Result<(LaneState, EpochIdentity, InitialLaneState), String> {
+    ) -> Result<(LaneState, EpochIdentity, InitialLaneState), LaneError> {
         let destination = Arc::clone(&self.destination);
         let supports_where = !self.config.statements_only;
         // A backoff or a process that outlives this lease must notice any operator command since the last one.
@@ -133,7 +133,7 @@ impl LaneTask {
             let cause = format!(
                 "the log ends at event {head}, but event {acked} was settled: the outbox was restored from an older copy"
             );
-            return Err(Unavailable::stopped(StopReason::OutboxBehind, &cause, RESTORED_REMEDY).message);
+            return Err(Unavailable::stopped(StopReason::OutboxBehind, &cause, restored_remedy()).into());
         }
 
         // This follows the read of `head`, so that it has every replay up to there.
@@ -172,7 +172,7 @@ impl LaneTask {
     }
 
     /// The configured `start`, if it was in the future at the registration and the lane has not reached it.
-    async fn load_awaited_start(&self, is_at_start: bool) -> Result<Option<Millis>, String> {
+    async fn load_awaited_start(&self, is_at_start: bool) -> Result<Option<Millis>, OutboxError> {
         let Some(start) = self.settings.start_time.filter(|start| is_at_start || *start > clock::wall()) else {
             return Ok(None);
         };

@@ -5,8 +5,9 @@
 use std::sync::Arc;
 
 use litepost_core::pipeline::LaneHealth;
-use litepost_core::{DeliveryStop, EventRef, Millis, Outcome, UnavailableKind};
-use litepost_store::breaker::{BreakerState, with_next_attempt};
+use litepost_core::{EventRef, HintScope, Millis, Outcome, Unavailable, UnavailableKind};
+use litepost_store::LaneError;
+use litepost_store::breaker::BreakerState;
 use litepost_store::lanes::Lease;
 use litepost_store::text::age;
 
@@ -44,16 +45,17 @@ pub(crate) struct LoggedOutage {
     cause: OutageCause,
     began_at: Millis,
     logged_at: Millis,
-    logged_error: String,
+    logged_error: LaneError,
 }
 
 pub(crate) struct OutageReporter {
     destination: Arc<str>,
     lane: u32,
     writer: WriterHandle,
+    hint_scope: HintScope,
     outage: Option<LoggedOutage>,
     /// The error in the outbox, once this lease has written its state.
-    stored_health: Option<Result<(), String>>,
+    stored_health: Option<Result<(), LaneError>>,
     /// The end of the pause that is stored with that error.
     stored_pause_end: Option<Millis>,
     /// When the destination counts as available again, if the breaker is closed then.
@@ -71,11 +73,12 @@ pub(crate) struct OutageReporter {
 }
 
 impl OutageReporter {
-    pub(super) fn new(destination: Arc<str>, lane: u32, writer: WriterHandle) -> Self {
+    pub(super) fn new(destination: Arc<str>, lane: u32, writer: WriterHandle, hint_scope: HintScope) -> Self {
         Self {
             destination,
             lane,
             writer,
+            hint_scope,
             outage: None,
             stored_health: None,
             stored_pause_end: None,
@@ -175,26 +178,26 @@ impl OutageReporter {
             LaneHealth::Open { .. } | LaneHealth::HalfOpen { .. }
                 if self.is_outage_resumed && !self.has_finished_attempt => {}
             LaneHealth::Open { error, until, .. } => {
-                self.store_pause(lease, error, *until);
-                self.report_unavailable(lease, error);
+                let error = error.clone().into();
+                self.store_pause(lease, &error, *until);
+                self.report_unavailable(lease, &error);
             }
-            LaneHealth::HalfOpen { error } => self.report_unavailable(lease, error),
+            LaneHealth::HalfOpen { error } => self.report_unavailable(lease, &error.clone().into()),
             LaneHealth::Stalled { expected, found } => {
                 let error = format!("event {expected} is missing from the log; the next event is {found}");
-                self.report_outage(lease, OutageCause::Gap, &error);
+                self.report_outage(lease, OutageCause::Gap, &LaneError::new(error));
             }
         }
     }
 
     /// Logs a timeout that has left the breaker closed, because the destination answers other events.
-    fn log_timeout(&mut self, event: &EventRef, error: &str) {
+    fn log_timeout(&mut self, event: &EventRef, message: &str) {
         let now = clock::mono();
         if self.timeout_logged_at.is_some_and(|logged_at| now.since(logged_at) < LOG_TIMEOUT_EVERY_MS) {
             return;
         }
         self.timeout_logged_at = Some(now);
 
-        let (message, _traceback) = litepost_core::split_traceback(error);
         let error = PayloadWords::of(event.payload.bytes()).mask(message);
         tracing::warn!(
             destination = %self.destination,
@@ -207,27 +210,27 @@ impl OutageReporter {
         );
     }
 
-    /// Stores the error with the time of the next attempt, once for each long pause of the breaker. A [`DeliveryStop`]
+    /// Stores the error with the time of the next attempt, once for each long pause of the breaker. A stop
     /// is exempt, because it lasts until an operator acts.
-    fn store_pause(&mut self, lease: &Lease, error: &str, pause_end: Millis) {
+    fn store_pause(&mut self, lease: &Lease, error: &LaneError, pause_end: Millis) {
         let remaining_ms = pause_end.since(clock::mono());
         let is_new_long_pause = remaining_ms > SHORT_PAUSE_MS && self.stored_pause_end != Some(pause_end);
 
-        if is_new_long_pause && DeliveryStop::read(error).is_none() {
-            self.stored_health = Some(Err(error.to_owned()));
+        if is_new_long_pause && error.stop.is_none() {
+            self.stored_health = Some(Err(error.clone()));
             self.stored_pause_end = Some(pause_end);
 
-            let error = with_next_attempt(error, clock::wall().plus(remaining_ms));
-            self.writer.record_health(lease.clone(), BreakerState::Open, Some(error));
+            let error = LaneError { next_attempt: Some(clock::wall().plus(remaining_ms)), ..error.clone() };
+            self.writer.record_health(lease.clone(), BreakerState::Open, Some(&error));
         }
     }
 
-    pub(super) fn report_unavailable(&mut self, lease: &Lease, error: &str) {
+    pub(super) fn report_unavailable(&mut self, lease: &Lease, error: &LaneError) {
         self.report_outage(lease, OutageCause::Destination, error);
     }
 
     /// Reports that the lane has failed because of the outbox, and is being released.
-    pub(super) fn report_outbox_failure(&mut self, lease: &Lease, error: &str) {
+    pub(super) fn report_outbox_failure(&mut self, lease: &Lease, error: &LaneError) {
         self.failed_event = None;
         self.report_outage(lease, OutageCause::Outbox, error);
     }
@@ -261,31 +264,37 @@ impl OutageReporter {
         }
     }
 
-    /// Masks the failed event's payload in an outage's error. The message of a [`DeliveryStop`] is litepost's own text,
-    /// and needs no mask.
-    pub(super) fn mask_payload(&self, error: &str) -> String {
-        match self.failed_event.as_deref().filter(|_| DeliveryStop::read(error).is_none()) {
-            Some(event) => PayloadWords::of(event.payload.bytes()).mask(error),
-            None => error.to_owned(),
+    /// Masks the failed event's payload in an outage's error. A stop is litepost's own text, and needs no mask.
+    pub(super) fn mask_payload(&self, error: &Unavailable) -> Unavailable {
+        let mut error = error.clone();
+        if error.stop.is_none() {
+            error.edit_texts(|text| self.mask_text(text));
+        }
+        error
+    }
+
+    fn mask_text(&self, text: &mut String) {
+        if let Some(event) = &self.failed_event {
+            *text = PayloadWords::of(event.payload.bytes()).mask(text);
         }
     }
 
     /// Stores the error in the outbox if it has changed. Logs it when an outage begins or changes its cause, and
     /// otherwise only at intervals.
-    fn report_outage(&mut self, lease: &Lease, cause: OutageCause, error: &str) {
+    fn report_outage(&mut self, lease: &Lease, cause: OutageCause, error: &LaneError) {
         // Probing an unavailable destination is not worth a write each time.
         let is_already_stored = matches!(&self.stored_health, Some(Err(stored_error)) if stored_error == error);
         if !is_already_stored {
-            self.stored_health = Some(Err(error.to_owned()));
+            self.stored_health = Some(Err(error.clone()));
             let state = if cause == OutageCause::Gap { BreakerState::Stalled } else { BreakerState::Open };
-            self.writer.record_health(lease.clone(), state, Some(error.to_owned()));
+            self.writer.record_health(lease.clone(), state, Some(error));
         }
 
-        let needs_operator = DeliveryStop::read(error).is_some();
+        let needs_operator = error.stop.is_some();
         let cause = if needs_operator { OutageCause::Conflict } else { cause };
         let now = clock::mono();
         let is_log_due = |outage: &LoggedOutage| {
-            let interval_ms = if outage.logged_error == error { REMIND_EVERY_MS } else { LOG_NEW_ERROR_EVERY_MS };
+            let interval_ms = if outage.logged_error == *error { REMIND_EVERY_MS } else { LOG_NEW_ERROR_EVERY_MS };
             outage.cause != cause || now.since(outage.logged_at) >= interval_ms
         };
         let should_log = self.outage.as_ref().is_none_or(is_log_due);
@@ -298,7 +307,7 @@ impl OutageReporter {
             cause,
             began_at: began_at.unwrap_or(now),
             logged_at: now,
-            logged_error: error.to_owned(),
+            logged_error: error.clone(),
         });
 
         let destination = &self.destination;
@@ -307,14 +316,15 @@ impl OutageReporter {
         let outage_age = began_at.map(|began_at| age(now.since(began_at)));
         let message = match cause {
             OutageCause::Destination => {
-                let (error, _traceback) = litepost_core::split_traceback(error);
-                let error = self.mask_payload(error);
+                let mut cause = error.cause.clone();
+                cause.edit_texts(|text| self.mask_text(text));
+                let error = cause.render(&self.hint_scope);
                 return tracing::warn!(%destination, lane, event_id, error, since = outage_age, "destination unavailable; retrying");
             }
             OutageCause::Conflict => "delivery stopped: an operator must decide",
             OutageCause::Gap => "delivery stopped: events are missing",
             OutageCause::Outbox => "delivery stopped; retrying",
         };
-        tracing::error!(%destination, lane, error, since = outage_age, "{message}");
+        tracing::error!(%destination, lane, error = error.render(&self.hint_scope), since = outage_age, "{message}");
     }
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use litepost_core::{Millis, Seq};
-use litepost_store::failpoint;
+use litepost_store::{LaneError, failpoint};
 
 use crate::sink::{SinkContext, SinkFactory};
 use crate::{clock, recovery};
@@ -27,7 +27,7 @@ pub(super) struct LedgerRecheck {
     /// The position that the destination had confirmed when `due_at` was set.
     confirmed_seq: Seq,
     due_at: Millis,
-    running_check: Option<BoxFuture<'static, Option<String>>>,
+    running_check: Option<BoxFuture<'static, Option<LaneError>>>,
 }
 
 impl LedgerRecheck {
@@ -48,7 +48,7 @@ impl LedgerRecheck {
 
     /// Checks the destination at intervals, and returns the error to report once it has lost events. `confirmed_seq` is
     /// the highest position that it has confirmed. Cancel safe.
-    pub(super) async fn wait_for_loss(&mut self, confirmed_seq: Seq) -> String {
+    pub(super) async fn wait_for_loss(&mut self, confirmed_seq: Seq) -> LaneError {
         // Before it has confirmed a position, only a file (`is_exclusive`) or a ledger (`remembers`) can be checked.
         let has_no_state_to_check = confirmed_seq == Seq::ZERO
             && !self.factory.capabilities().is_exclusive
@@ -91,7 +91,7 @@ impl LedgerRecheck {
 
     /// Yields a description of the destination's lost events. `None` if it has lost none, or if it cannot be reached,
     /// which the next delivery reports.
-    fn check_for_loss(&self) -> BoxFuture<'static, Option<String>> {
+    fn check_for_loss(&self) -> BoxFuture<'static, Option<LaneError>> {
         let factory = Arc::clone(&self.factory);
         let context = SinkContext { confirmed: self.confirmed_seq.0, ..self.context.clone() };
         async move { recovery::check_for_loss(&*factory, &context).await.ok()? }.boxed()

@@ -6,15 +6,15 @@ use litepost_core::Millis;
 use litepost_store::lanes::Lease;
 
 use super::LaneTask;
-use crate::clock;
-use crate::writer::{WriteError, WriterHandle};
+use crate::writer::WriterHandle;
+use crate::{OutboxError, clock};
 
 const RENEWALS_PER_LEASE: i64 = 3;
 
 pub(super) struct LeaseRenewal {
     writer: WriterHandle,
     lease: Lease,
-    pending_renewal: Option<BoxFuture<'static, Result<Option<Millis>, WriteError>>>,
+    pending_renewal: Option<BoxFuture<'static, Result<Option<Millis>, OutboxError>>>,
     due_at: Millis,
     /// No other relay can have the lease before this time, by the monotonic clock.
     valid_until: Millis,
@@ -80,7 +80,7 @@ impl LeaseRenewal {
     }
 
     /// Waits for the requested renewal, and returns whether the lease is still held. Pending while none is requested.
-    pub(super) async fn wait_for_answer(&mut self) -> Result<bool, WriteError> {
+    pub(super) async fn wait_for_answer(&mut self) -> Result<bool, OutboxError> {
         let answer = super::pending(&mut self.pending_renewal).await;
         self.pending_renewal = None;
 

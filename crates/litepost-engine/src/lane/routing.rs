@@ -9,7 +9,8 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use litepost_core::pipeline::OnDead;
-use litepost_core::{AppliedEvents, LaneAssignment};
+use litepost_core::{AppliedEvents, LaneAssignment, Unavailable};
+use litepost_store::LaneError;
 use litepost_store::lanes::{DestinationFilter, Lease, LeaseClaim};
 use litepost_store::routing::{ConfiguredDestination, DestinationProfile, FilterChangeOutcome};
 
@@ -17,8 +18,7 @@ use super::{LaneTask, SessionEnd};
 use crate::destination::DestinationConfig;
 use crate::lease::{AcquireOutcome, HeartbeatWatch};
 use crate::report::DrainOutcome;
-use crate::writer::WriteError;
-use crate::{clock, slot};
+use crate::{OutboxError, clock, slot};
 
 /// How often a change asks whether the other lanes have stopped.
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
@@ -71,7 +71,7 @@ impl LaneTask {
             let filter_change = self.writer.call(move |store| {
                 store.set_routing(&owned_lease, &configured_destinations, ledger_is_read, clock::wall())
             });
-            match filter_change.await.map_err(SessionEnd::Failed)? {
+            match filter_change.await? {
                 FilterChangeOutcome::Applied(0) => return Ok(()),
                 FilterChangeOutcome::Applied(events) => {
                     tracing::info!(destination = %self.destination, lane = self.lane.index, events, "queued older events for the changed filters");
@@ -81,10 +81,7 @@ impl LaneTask {
                 FilterChangeOutcome::NeedsLedger => {
                     if let Some(applied) = self.fetch_applied_events(lease).await? {
                         let owned_lease = lease.clone();
-                        self.writer
-                            .call(move |store| store.record_applied(&owned_lease, &applied))
-                            .await
-                            .map_err(SessionEnd::Failed)?;
+                        self.writer.call(move |store| store.record_applied(&owned_lease, &applied)).await?;
                     }
                     ledger_is_read = true;
                 }
@@ -93,13 +90,11 @@ impl LaneTask {
                     // Tell the watchdog that the lane is not stuck.
                     self.beat.within(lease.lease_ms);
 
-                    let leases_may_expire = self
-                        .end_expired_leases(removed_destination, &mut heartbeat_watches)
-                        .await
-                        .map_err(SessionEnd::Failed)?;
+                    let leases_may_expire =
+                        self.end_expired_leases(removed_destination, &mut heartbeat_watches).await?;
                     if !leases_may_expire && clock::instant() >= began_at + max_wait {
                         // Leave the lane to other relays.
-                        return Err(SessionEnd::Elsewhere(reason));
+                        return Err(SessionEnd::Elsewhere(LaneError::new(reason)));
                     }
 
                     tokio::select! {
@@ -143,7 +138,7 @@ impl LaneTask {
         &self,
         removed_destination: Option<String>,
         heartbeat_watches: &mut HashMap<(String, u32), HeartbeatWatch>,
-    ) -> Result<bool, WriteError> {
+    ) -> Result<bool, OutboxError> {
         let Some(destination) = removed_destination else { return Ok(false) };
 
         // Claim as another owner: a relay is granted its own lanes at once, and this one may still be stopping them.
@@ -200,10 +195,8 @@ impl LaneTask {
 
         // On failure, the lane is left to other relays.
         applied.map_err(|outage| {
-            SessionEnd::Elsewhere(format!(
-                "{}; the changed filter applies once the destination can be used",
-                outage.message
-            ))
+            let hint = outage.hint.then("; the changed filter applies once the destination can be used");
+            SessionEnd::Elsewhere(Unavailable { hint, ..outage }.into())
         })
     }
 }

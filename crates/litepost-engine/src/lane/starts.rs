@@ -13,8 +13,7 @@ use parking_lot::{Mutex, MutexGuard};
 
 use super::LaneTask;
 use crate::sink::{ProgramKind, SinkContext};
-use crate::writer::WriteError;
-use crate::{clock, rng, slot};
+use crate::{OutboxError, clock, rng, slot};
 
 /// After a successful trial start of the handler, the relay may request lanes for this long.
 const TRIAL_VALID_MS: i64 = 10_000;
@@ -69,7 +68,6 @@ impl HandlerStartState {
     /// Logs a failed start, unless the same error was logged recently.
     fn log_failure(&mut self, destination: &str, error: &str) {
         let now = clock::mono();
-        let (error, _traceback) = litepost_core::split_traceback(error);
 
         let should_log = self
             .last_logged
@@ -101,7 +99,7 @@ impl StartFailureFlag {
 impl LaneTask {
     /// Whether this relay may request the lane from its holder. A handler must have passed a recent trial start; if it
     /// has not, this begins one in the background when that is due.
-    pub(super) async fn may_request_handover(&self) -> Result<bool, WriteError> {
+    pub(super) async fn may_request_handover(&self) -> Result<bool, OutboxError> {
         // A drain exits when it is idle, and an exclusive destination admits only one process, so neither shares lanes.
         let is_drain = self.until_idle;
         if is_drain || self.factory.capabilities().is_exclusive {

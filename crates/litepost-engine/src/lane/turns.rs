@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use litepost_core::pipeline::LaneHealth;
-use litepost_core::{DeliveryStop, Millis, Pipeline, Seq};
+use litepost_core::{Millis, Pipeline, Seq};
 use litepost_store::lanes::Lease;
 use tokio::sync::watch;
 
@@ -201,8 +201,7 @@ impl LaneTurns {
             reporter.report_health(lease, pipeline.health(), is_probing);
         }
 
-        let needs_operator =
-            matches!(pipeline.health(), LaneHealth::Open { error, .. } if DeliveryStop::read(error).is_some());
+        let needs_operator = matches!(pipeline.health(), LaneHealth::Open { error, .. } if error.stop.is_some());
         if needs_operator {
             return;
         }

@@ -10,13 +10,10 @@ use litepost_store::lanes::HandoverRequest;
 use litepost_store::{LogRead, StoreError};
 use tokio::sync::{oneshot, watch};
 
-use crate::explain;
+use crate::OutboxError;
 
 /// A read that sends its own answer.
 type ReaderQuery = Box<dyn FnOnce(&dyn LogRead) + Send>;
-
-/// Why a read failed, as a message.
-pub(crate) type ReadError = String;
 
 /// Identifies an outbox and its epoch. An operator can start a new epoch at any time.
 #[derive(Clone, Debug)]
@@ -28,12 +25,12 @@ pub(crate) struct EpochIdentity {
 }
 
 pub(super) enum ReaderRequest {
-    Read { after: Seq, fresh: bool, era: u64, reply: oneshot::Sender<Result<Arc<LogChunk>, ReadError>> },
-    Fetch { seqs: Vec<Seq>, era: u64, reply: oneshot::Sender<Result<Vec<EventRef>, ReadError>> },
+    Read { after: Seq, fresh: bool, era: u64, reply: oneshot::Sender<Result<Arc<LogChunk>, OutboxError>> },
+    Fetch { seqs: Vec<Seq>, era: u64, reply: oneshot::Sender<Result<Vec<EventRef>, OutboxError>> },
     Query(ReaderQuery),
-    Head { reply: oneshot::Sender<Result<Seq, ReadError>> },
-    Sync { reply: oneshot::Sender<Result<(), ReadError>> },
-    TakeUp { remembered: bool, reply: oneshot::Sender<Result<(EpochIdentity, Seq), ReadError>> },
+    Head { reply: oneshot::Sender<Result<Seq, OutboxError>> },
+    Sync { reply: oneshot::Sender<Result<(), OutboxError>> },
+    TakeUp { remembered: bool, reply: oneshot::Sender<Result<(EpochIdentity, Seq), OutboxError>> },
     Written,
     Stop,
 }
@@ -53,13 +50,13 @@ impl ReaderHandle {
     }
 
     /// The events after `after`, as soon as there are any. `fresh` bypasses the cache, for a lane that waits to fill a batch.
-    pub(crate) async fn read(&self, after: Seq, fresh: bool) -> Result<Arc<LogChunk>, ReadError> {
+    pub(crate) async fn read(&self, after: Seq, fresh: bool) -> Result<Arc<LogChunk>, OutboxError> {
         let era = self.era;
         self.ask(|reply| ReaderRequest::Read { after, fresh, era, reply }).await
     }
 
     /// These rows, or the first few of them when they are large.
-    pub(crate) async fn fetch(&self, seqs: Vec<Seq>) -> Result<Vec<EventRef>, ReadError> {
+    pub(crate) async fn fetch(&self, seqs: Vec<Seq>) -> Result<Vec<EventRef>, OutboxError> {
         let era = self.era;
         self.ask(|reply| ReaderRequest::Fetch { seqs, era, reply }).await
     }
@@ -68,15 +65,13 @@ impl ReaderHandle {
     pub(crate) async fn query<T: Send + 'static>(
         &self,
         read: impl FnOnce(&dyn LogRead) -> Result<T, StoreError> + Send + 'static,
-    ) -> Result<T, ReadError> {
-        self.ask(|reply| {
-            ReaderRequest::Query(Box::new(|log| drop(reply.send(read(log).map_err(|error| explain(&error))))))
-        })
-        .await
+    ) -> Result<T, OutboxError> {
+        self.ask(|reply| ReaderRequest::Query(Box::new(|log| drop(reply.send(read(log).map_err(OutboxError::from))))))
+            .await
     }
 
     /// The newest position.
-    pub(crate) async fn head(&self) -> Result<Seq, ReadError> {
+    pub(crate) async fn head(&self) -> Result<Seq, OutboxError> {
         self.ask(|reply| ReaderRequest::Head { reply }).await
     }
 
@@ -96,21 +91,21 @@ impl ReaderHandle {
 
     /// The outbox's identity and newest position, for a lane that was just acquired. First syncs the outbox, if the destination
     /// stores the lane's state (`remembered`) or `durable_reads` is on.
-    pub(crate) async fn take_up(&self, remembered: bool) -> Result<(EpochIdentity, Seq), ReadError> {
+    pub(crate) async fn take_up(&self, remembered: bool) -> Result<(EpochIdentity, Seq), OutboxError> {
         self.ask(|reply| ReaderRequest::TakeUp { remembered, reply }).await
     }
 
     /// Syncs the outbox's commits, so that they survive a power failure.
-    pub(crate) async fn sync(&self) -> Result<(), ReadError> {
+    pub(crate) async fn sync(&self) -> Result<(), OutboxError> {
         self.ask(|reply| ReaderRequest::Sync { reply }).await
     }
 
     async fn ask<T>(
         &self,
-        message: impl FnOnce(oneshot::Sender<Result<T, ReadError>>) -> ReaderRequest,
-    ) -> Result<T, ReadError> {
+        message: impl FnOnce(oneshot::Sender<Result<T, OutboxError>>) -> ReaderRequest,
+    ) -> Result<T, OutboxError> {
         let (reply, answer) = oneshot::channel();
-        let gone = || "the reader has stopped".to_owned();
+        let gone = || OutboxError::ThreadEnded("reader");
         self.messages.send(message(reply)).map_err(|_| gone())?;
         answer.await.map_err(|_| gone())?
     }

@@ -4,9 +4,11 @@ use std::sync::Mutex;
 
 use litepost::SqliteStore;
 use litepost::connection::{self, AccessMode, ConnectionOptions};
-use litepost_store::Store;
+use litepost_core::HintScope;
+use litepost_store::{LaneError, Store};
 
 use super::*;
+use crate::OutboxError;
 use crate::outbox::WriteHint;
 use crate::share::SharedBudget;
 
@@ -14,6 +16,10 @@ use crate::share::SharedBudget;
 struct Watched(SqliteStore, Mutex<std::sync::Weak<dyn Fn() + Send + Sync>>);
 
 impl Outbox for Watched {
+    fn hint_scope(&self) -> &HintScope {
+        unreachable!("the reader logs no hints")
+    }
+
     fn store(&self) -> &dyn Store {
         &self.0
     }
@@ -27,12 +33,12 @@ impl Outbox for Watched {
         false
     }
 
-    fn require_settled(&self, _: &[Arc<str>; 2], _: &str, _: Seq) -> Result<(), String> {
+    fn require_settled(&self, _: &[Arc<str>; 2], _: &str, _: Seq) -> Result<(), LaneError> {
         Ok(())
     }
 }
 
-type Answer = oneshot::Receiver<Result<Arc<LogChunk>, ReadError>>;
+type Answer = oneshot::Receiver<Result<Arc<LogChunk>, OutboxError>>;
 
 struct Fixture {
     app: rusqlite::Connection,

@@ -5,10 +5,10 @@
 use std::sync::Arc;
 
 use litepost_core::{Seq, Unavailable};
-use litepost_store::clock;
 use litepost_store::horizon::LaneHorizon;
 use litepost_store::lineage::FormerName;
 use litepost_store::loss::LossReport;
+use litepost_store::{LaneError, clock};
 
 use super::cleanup::LedgerCleanup;
 use super::conflict::{LedgerConflict, describe_ledger};
@@ -146,7 +146,7 @@ pub(crate) async fn check_before_connecting(
 pub(crate) async fn check_for_loss(
     factory: &dyn SinkFactory,
     context: &SinkContext,
-) -> Result<Option<String>, Unavailable> {
+) -> Result<Option<LaneError>, Unavailable> {
     // The outbox is read first, because the ledger is written first.
     let out_of_order_record = out_of_order::flush_and_read(context).await?;
     let outbox = OutboxEvidence { out_of_order: Some(&out_of_order_record), ..OutboxEvidence::of_lane(context) };
@@ -157,15 +157,16 @@ pub(crate) async fn check_for_loss(
     if has_applied_events && let Some(ledger) = read_ledger(factory, &context.ledger_of(), &outbox, with_events).await?
     {
         if ledger.former_name.is_some() {
-            return Ok(Some("the destination's ledger is under an earlier name".to_owned()));
+            return Ok(Some(LaneError::new("the destination's ledger is under an earlier name")));
         }
         let log_evidence = None;
-        return Ok(decide(&outbox, &ledger, log_evidence).conflicts().iter().find_map(LedgerConflict::describe_loss));
+        let conflicts = decide(&outbox, &ledger, log_evidence).conflicts();
+        return Ok(conflicts.iter().find_map(LedgerConflict::describe_loss).map(LaneError::new));
     }
 
     // Without a ledger, a destination checks itself if it has confirmed a position or, like a file, has only one user.
     if !has_confirmed_position && !factory.capabilities().is_exclusive {
         return Ok(None);
     }
-    Ok(factory.recheck(context).await?.map(|loss| loss.message))
+    Ok(factory.recheck(context).await?.map(LaneError::from))
 }

@@ -1,15 +1,16 @@
 //! The ways in which an outbox and a ledger can contradict each other, and what an operator is told about each.
 
-use litepost_core::{Seq, StopReason, Unavailable, UnavailableKind};
+use litepost_core::{Hint, Seq, StopReason, Unavailable, UnavailableKind, hint};
 use litepost_store::operations::{DestinationLoss, LostLane};
 use litepost_store::verify::LedgerProblem;
 use litepost_store::{StoreError, StoredState};
 
 use crate::sink::{LedgerSelector, SinkContext};
 
-const FAILOVER_REMEDY: &str =
-    "Bring back a server that has the missing data, or run `litepost adopt` to continue without it";
-const LOST_PROGRESS_REMEDY: &str = "Bring back the newer outbox, or run `litepost adopt` to continue with this one";
+fn lost_progress_remedy() -> Hint {
+    hint!("Bring back the newer outbox, or run `litepost adopt` to continue with this one")
+}
+
 const LOST_RETRIES_CAUSE: &str = "the destination has lost data: its ledger lacks transactions that were out of log order, such as \
     retries and scheduled events";
 const FOREIGN_ROWS_CAUSE: &str = "the destination may have lost data: it was restored from a backup older than its rename to a name \
@@ -123,12 +124,12 @@ impl LedgerConflict {
             Self::ForeignRows => Unavailable::stopped(
                 StopReason::ForeignLedger,
                 FOREIGN_ROWS_CAUSE,
-                &foreign_rows_remedy(&context.destination),
+                foreign_rows_remedy(&context.destination),
             ),
             Self::LostWatermark { .. } | Self::LostRetries { .. } => Unavailable::stopped(
                 StopReason::DestinationBehind,
                 &self.describe_loss().unwrap_or_default(),
-                &data_loss_remedy(&context.destination),
+                data_loss_remedy(&context.destination),
             ),
             Self::UnknownAdoption { epoch, reason, .. } => unknown_adoption_error(context, epoch, reason),
             Self::OtherLanes { lanes } => lane_count_error(context, lanes),
@@ -153,7 +154,7 @@ impl LedgerConflict {
                 );
                 outbox_behind_error(
                     &cause,
-                    &format!("{LOST_PROGRESS_REMEDY}; events that may have been applied then become dead letters"),
+                    hint!("{}; events that may have been applied then become dead letters", lost_progress_remedy()),
                 )
             }
             Self::Forgotten { seq } => {
@@ -164,7 +165,7 @@ impl LedgerConflict {
                 );
                 outbox_behind_error(
                     &cause,
-                    &format!("{LOST_PROGRESS_REMEDY}; events that may have been applied then become dead letters"),
+                    hint!("{}; events that may have been applied then become dead letters", lost_progress_remedy()),
                 )
             }
             Self::Passed { seq } => {
@@ -172,7 +173,7 @@ impl LedgerConflict {
                     "the destination has applied later events than {seq}, which was dead-lettered, blocked or paused; that \
                      record is missing from the outbox, which was failed over or restored"
                 );
-                outbox_behind_error(&cause, &format!("{LOST_PROGRESS_REMEDY} and deliver the event"))
+                outbox_behind_error(&cause, hint!("{} and deliver the event", lost_progress_remedy()))
             }
         }
     }
@@ -182,12 +183,12 @@ pub(super) fn describe_ledger(context: &SinkContext, epoch: i64) -> String {
     format!("(origin {}, epoch {epoch})", context.origin)
 }
 
-fn outbox_behind_error(cause: &str, remedy: &str) -> Unavailable {
+fn outbox_behind_error(cause: &str, remedy: Hint) -> Unavailable {
     Unavailable::stopped(StopReason::OutboxBehind, cause, remedy)
 }
 
-fn data_loss_remedy(destination: &str) -> String {
-    format!(
+fn data_loss_remedy(destination: &str) -> Hint {
+    hint!(
         "Restore its data, run `litepost rewind {destination} --lost` to reapply the missing events, or run \
          `litepost skip {destination} --lost` to continue without them"
     )
@@ -200,22 +201,22 @@ pub fn pruned_loss_remedy(
     destination: &str,
     loss: &DestinationLoss,
     is_table: bool,
-) -> Result<Option<String>, StoreError> {
+) -> Result<Option<Hint>, StoreError> {
     let Some(oldest_seq) = loss.start_after_pruning(store, destination)? else { return Ok(None) };
 
     let rewind_clause = if is_table {
-        String::new()
+        Hint::default()
     } else {
-        format!(" run `litepost rewind {destination} --lost --to seq:{oldest_seq}` to reapply those that remain,")
+        hint!(" run `litepost rewind {destination} --lost --to seq:{oldest_seq}` to reapply those that remain,")
     };
-    Ok(Some(format!(
+    Ok(Some(hint!(
         "The missing events before {oldest_seq} are pruned. Restore its data,{rewind_clause} or run \
          `litepost skip {destination} --lost` to continue without the missing events"
     )))
 }
 
-fn foreign_rows_remedy(destination: &str) -> String {
-    format!(
+fn foreign_rows_remedy(destination: &str) -> Hint {
+    hint!(
         "Restore a newer backup, run `litepost rewind {destination} --to SEQ --reapply` with the event after the newest one \
          that it has, or run `litepost skip {destination} --lost` to continue as it is"
     )
@@ -227,8 +228,10 @@ fn unknown_adoption_error(context: &SinkContext, epoch: i64, reason: StopReason)
          copied",
         describe_ledger(context, epoch)
     );
-    let remedy = "Bring back the database that was adopted, or run `litepost adopt` to continue with this one; events that may \
-        have been applied then become dead letters";
+    let remedy = hint!(
+        "Bring back the database that was adopted, or run `litepost adopt` to continue with this one; events that may \
+        have been applied then become dead letters"
+    );
     Unavailable::stopped(reason, &cause, remedy)
 }
 
@@ -239,7 +242,7 @@ fn lane_count_error(context: &SinkContext, lanes: u32) -> Unavailable {
         context.lane.count
     );
     let remedy = format!("Set lanes = {lanes} and start the relay before changing it again");
-    Unavailable::stopped(StopReason::OtherLanes, &cause, &remedy)
+    Unavailable::stopped(StopReason::OtherLanes, &cause, remedy)
 }
 
 fn newer_lanes_error(context: &SinkContext, generation: i64) -> Unavailable {
@@ -249,8 +252,10 @@ fn newer_lanes_error(context: &SinkContext, generation: i64) -> Unavailable {
     let cause = format!(
         "the ledger of {destination} has a newer lane assignment ({generation}) than this relay ({own_generation})"
     );
-    let remedy = "If another relay changed the lanes, this relay will pick up the change. If the outbox was restored from a \
-        backup, run `litepost adopt` or `litepost fast-forward`";
+    let remedy = hint!(
+        "If another relay changed the lanes, this relay will pick up the change. If the outbox was restored from a \
+        backup, run `litepost adopt` or `litepost fast-forward`"
+    );
     Unavailable::stopped(StopReason::NewerLanes, &cause, remedy)
 }
 
@@ -263,9 +268,9 @@ fn log_mismatch_error(context: &SinkContext, seq: i64, mismatch: &str) -> Unavai
              restored from a backup or copied",
             describe_ledger(context, context.epoch)
         );
-        let remedy = "Put the original back, run `litepost adopt` to deliver this copy's pending events (duplicates are \
+        let remedy = hint!("Put the original back, run `litepost adopt` to deliver this copy's pending events (duplicates are \
             possible), or run `litepost fast-forward` to mark them delivered without sending them. Add --in-place if the \
-            outbox was restored in place";
+            outbox was restored in place");
         outbox_behind_error(&cause, remedy)
     })
 }
@@ -282,5 +287,8 @@ pub fn lost_in_failover(context: &SinkContext, seq: i64) -> Option<Unavailable> 
          positions {} to {seq} are missing from the outbox, which was failed over or restored",
         head + 1
     );
-    Some(outbox_behind_error(&cause, FAILOVER_REMEDY))
+    Some(outbox_behind_error(
+        &cause,
+        hint!("Bring back a server that has the missing data, or run `litepost adopt` to continue without it"),
+    ))
 }

@@ -11,6 +11,7 @@ use litepost_store::{Snapshot, StoreError, clock, operations};
 use super::decide::{events_to_compare, rows_with_unknown_progress};
 use super::ledger::{LaneLedgerRow, Ledger};
 use super::outbox::{LogEvidence, OutboxEvidence, VerdictScope};
+use crate::OutboxError;
 use crate::sink::{LedgerSelector, SinkContext, SinkFactory};
 
 /// Asks a destination for its ledger, on a connection of its own; `None` if it keeps none. `with_events` also reads the
@@ -80,7 +81,7 @@ pub(super) async fn peek_log(
     outbox: &OutboxEvidence<'_>,
     ledger: &Ledger,
 ) -> Result<LogEvidence, Unavailable> {
-    let read_error = |error| Unavailable::new(UnavailableKind::Server, format!("the log cannot be read: {error}"));
+    let read_error = |error: OutboxError| error.to_outage(UnavailableKind::Server, "the log cannot be read");
     let head = context.log.head().await.transpose().map_err(read_error)?;
     let mut log = LogEvidence::new(head, clock::wall());
 
@@ -114,7 +115,7 @@ pub(super) async fn read_horizon(context: &SinkContext) -> Result<Option<LaneHor
     let stored_horizon = writer
         .call(move |store| store.horizon(&destination, lane))
         .await
-        .map_err(|error| Unavailable::new(UnavailableKind::Busy, format!("the outbox cannot be read: {error}")))?;
+        .map_err(|error: OutboxError| error.to_outage(UnavailableKind::Busy, "the outbox cannot be read"))?;
 
     let current_ledger_row = (context.epoch, context.generation);
     Ok(stored_horizon.filter(|horizon| horizon.row == current_ledger_row))

@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use litepost_core::{DeliveryStop, Seq, StopReason, Unavailable};
+use litepost_core::{Seq, StopReason, Unavailable};
 use litepost_store::operations::{DestinationLoss, LostLane};
 use litepost_store::out_of_order::OutOfOrderRecord;
 
@@ -22,7 +22,7 @@ pub(crate) async fn adapt_stop_to_pruning(
     context: &SinkContext,
     error: &Unavailable,
 ) -> Option<Unavailable> {
-    let stop = DeliveryStop::read(&error.message).filter(|stop| stop.reason == StopReason::DestinationBehind)?;
+    error.stop.filter(|reason| *reason == StopReason::DestinationBehind)?;
     let writer = context.writer.as_ref()?;
 
     let outbox = OutboxEvidence::of_lane(context);
@@ -40,7 +40,7 @@ pub(crate) async fn adapt_stop_to_pruning(
         pruned_loss_remedy(store.stored(), &destination, &loss.with_stamps(&kept_stamps), is_table)
     });
     let remedy = remedy.await.ok()??;
-    Some(Unavailable::stopped(stop.reason, stop.cause, &remedy))
+    Some(error.clone().with_hint(remedy))
 }
 
 /// The events in log order that the destination lacks, as far as one lane of the lane assignment `generation` can tell.

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use litepost_core::{EventRef, Seq};
 
+use crate::OutboxError;
 use crate::saved::SettledEvents;
 
 /// Reads single events of the log. The default value has no log, and finds nothing to compare.
@@ -16,16 +17,16 @@ pub struct LogPeek {
     pub(crate) saved: Option<Arc<SavedFn>>,
 }
 
-type HeadFn = dyn Fn() -> BoxFuture<'static, Result<Seq, String>> + Send + Sync;
+type HeadFn = dyn Fn() -> BoxFuture<'static, Result<Seq, OutboxError>> + Send + Sync;
 
 type SavedFn = dyn Fn() -> BoxFuture<'static, Option<SettledEvents>> + Send + Sync;
 
-type PeekFn = dyn Fn(Seq) -> BoxFuture<'static, Result<Option<EventRef>, String>> + Send + Sync;
+type PeekFn = dyn Fn(Seq) -> BoxFuture<'static, Result<Option<EventRef>, OutboxError>> + Send + Sync;
 
 impl LogPeek {
     /// Reads events with `read`.
     pub fn new(
-        read: impl Fn(Seq) -> BoxFuture<'static, Result<Option<EventRef>, String>> + Send + Sync + 'static,
+        read: impl Fn(Seq) -> BoxFuture<'static, Result<Option<EventRef>, OutboxError>> + Send + Sync + 'static,
     ) -> Self {
         Self { read: Some(Arc::new(read)), ..Self::default() }
     }
@@ -42,7 +43,7 @@ impl LogPeek {
     }
 
     /// The newest position, if there is a way to read it.
-    pub(crate) async fn head(&self) -> Option<Result<Seq, String>> {
+    pub(crate) async fn head(&self) -> Option<Result<Seq, OutboxError>> {
         let read_head = self.head.as_ref()?;
         Some(read_head().await)
     }
@@ -54,7 +55,7 @@ impl LogPeek {
     }
 
     /// The event at `seq`; `Ok(None)` when the log does not hold it (or there is no log).
-    pub async fn event(&self, seq: Seq) -> Result<Option<EventRef>, String> {
+    pub async fn event(&self, seq: Seq) -> Result<Option<EventRef>, OutboxError> {
         match &self.read {
             Some(read_event) => read_event(seq).await,
             None => Ok(None),

@@ -36,7 +36,7 @@ impl DeadAdmin for PostgresSnapshot<'_> {
             Some(StoredValue::Blob(bytes)) => Some((&bytes[..], true)),
             Some(_) => {
                 let message = format!("the new payload of dead letter {dead_id} is neither text nor bytes");
-                return Err(StoreError::Refused { message, way_out: "serialise the value first" });
+                return Err(StoreError::refused(message, "serialise the value first"));
             }
         }
         .unzip();

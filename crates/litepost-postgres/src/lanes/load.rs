@@ -9,6 +9,7 @@ use litepost_core::{
     Lane, LaneAssignment, Millis, Ordering, OrderingGroup, OrderingGroupKind, Seq, SeqRanges, TopicFilter,
 };
 use litepost_store::lanes::{CursorRow, FormerAssignment, LeaseHeartbeat};
+use litepost_store::stored_error::decode_event_error;
 use litepost_store::{LoadedLane, StoreError};
 use tokio_postgres::Row;
 
@@ -165,7 +166,7 @@ fn read_blocked_groups(
             state: BlockedState::parse(row.column(4)?).ok_or_else(|| invalid_column("state"))?,
             attempts: decode_u32(&row, 5, "litepost_blocked", "attempts")?,
             error_code: row.column(6)?,
-            error: row.column(7)?,
+            error: row.column::<Option<&str>>(7)?.map(decode_event_error),
             blocked_at: Millis(row.column(8)?),
             next_attempt: Millis(row.column(9)?),
         };

@@ -12,6 +12,7 @@ use litepost_store::StoreError;
 use litepost_store::failpoint::{self, Failpoint};
 use litepost_store::lanes::{Lease, SettlementOutcome};
 use litepost_store::lease::WrittenHeartbeats;
+use litepost_store::stored_error::encode_event_error;
 use serde_json::{Value as Json, json};
 
 use super::lease::{DATABASE_IS_NOT_A_COPY, LEASE_COLUMNS, decode_lease_index, lease_to_json};
@@ -135,13 +136,13 @@ impl SettlementRows {
             groups.into_iter().map(|(group, row)| blocked_group_to_json(destination, lane, group, row, charset)),
         );
 
-        let escape_unsupported = |text| charset.escape_unsupported(text);
+        let escape_unsupported = |text: &str| charset.escape_unsupported(text);
         for letter in &settlement.dead {
             // This `dead_id` only orders the rows. The table assigns the real one.
             self.dead.push(json!({
                 "dead_id": self.dead.len(), "destination": destination, "lane": lane, "seq": letter.seq.0,
                 "reason": letter.reason.as_str(), "attempts": letter.attempts,
-                "error_code": letter.error_code.as_deref().map(escape_unsupported), "error": letter.error.as_deref().map(escape_unsupported),
+                "error_code": letter.error_code.as_deref().map(escape_unsupported), "error": letter.error.as_ref().map(|error| escape_unsupported(&encode_event_error(error))),
             }));
         }
     }
@@ -322,11 +323,11 @@ fn blocked_group_to_json(
     row: &BlockedGroup,
     charset: Charset,
 ) -> Json {
-    let escape_unsupported = |text| charset.escape_unsupported(text);
+    let escape_unsupported = |text: &str| charset.escape_unsupported(text);
     json!({
         "destination": destination, "lane": lane, "line_kind": group.kind.as_str(), "line": replace_nul(&group.name),
         "first_seq": row.first.0, "waiting": row.waiting, "state": row.state.as_str(), "attempts": row.attempts,
-        "error_code": row.error_code.as_deref().map(escape_unsupported), "error": row.error.as_deref().map(escape_unsupported),
+        "error_code": row.error_code.as_deref().map(escape_unsupported), "error": row.error.as_ref().map(|error| escape_unsupported(&encode_event_error(error))),
         "blocked_at": row.blocked_at.0, "next_attempt": row.next_attempt.0,
     })
 }

@@ -79,7 +79,7 @@ fn events_have_the_hashes_that_they_have_in_sqlite() {
 fn error_texts_with_nul_are_stored_through_a_pooler() {
     let outbox = Outbox::start_pooled();
     let (mut lanes, lease) = holding(&outbox, &outbox.store, 2);
-    let (error_code, error) = (Some("5\0".to_owned()), Some("a\0'\"\\u0000".to_owned()));
+    let (error_code, error) = (Some("5\0".to_owned()), Some("a\0'\"\\u0000".into()));
     let letter = DeadLetter { seq: Seq(1), reason: DeadReason::Permanent, attempts: 1, error_code, error };
     let (error_code, error) = (letter.error_code.clone(), letter.error.clone());
     let (first, state, blocked_at, next_attempt) = (Seq(2), BlockedState::Backoff, Millis(1), Millis(2));

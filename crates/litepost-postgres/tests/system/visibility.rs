@@ -63,7 +63,7 @@ fn a_renamed_schema_is_refused_until_it_is_migrated() {
         }
         let path = format!("\"{name}\"");
         let store = PostgresStore::pooled(name, connect(&server.url()), &server.url(), 0, Some(&path));
-        assert!(matches!(store.log().err(), Some(StoreError::Refused { way_out: "run `litepost migrate`", .. })));
+        assert!(matches!(store.log().err(), Some(StoreError::StaleLink { .. })));
         let heir = PostgresStore::pooled("shop", connect(&server.url()), &server.url(), 0, Some("shop"));
         let refusal = heir.log().err().map(|error| error.to_string());
         assert_eq!(refusal.is_some_and(|error| error.contains("the schema released")), name == "released");

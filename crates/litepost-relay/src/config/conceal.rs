@@ -117,7 +117,7 @@ impl<T> SecretMasker<T> {
     }
 
     fn mask_error(&self, mut error: Unavailable) -> Unavailable {
-        self.mask(&mut error.message);
+        error.edit_texts(|text| self.mask(text));
         error
     }
 }
@@ -139,7 +139,7 @@ impl SinkFactory for SecretMasker<Arc<dyn SinkFactory>> {
             let mut findings = self.inner.inspect(context).await.map_err(|error| self.mask_error(error))?;
             for finding in &mut findings {
                 self.mask(&mut finding.message);
-                self.mask(&mut finding.hint);
+                finding.hint.edit_texts(|text| self.mask(text));
             }
             Ok(findings)
         })
@@ -180,10 +180,12 @@ impl Sink for SecretMasker<Box<dyn Sink>> {
         Box::pin(async move {
             let mut outcomes = self.inner.deliver(batch).await;
             for outcome in &mut outcomes {
-                if let Outcome::Rejected(Rejection { message, .. })
-                | Outcome::Unavailable(Unavailable { message, .. }) = outcome
-                {
-                    self.mask(message);
+                match outcome {
+                    Outcome::Rejected(Rejection { message, traceback, .. }) => {
+                        std::iter::once(message).chain(traceback).for_each(|text| self.mask(text))
+                    }
+                    Outcome::Unavailable(error) => error.edit_texts(|text| self.mask(text)),
+                    Outcome::Delivered | Outcome::Deferred => {}
                 }
             }
             outcomes

@@ -3,6 +3,8 @@
 //! Called by the reader for every string of the file. Invariant: a value that was resolved is remembered, so that no
 //! message ever shows it.
 
+use litepost_core::Hint;
+
 use super::problem::{ConfigProblem, Span};
 use super::secrets::{self, REFERENCES, is_secret};
 use super::variables::VariableSources;
@@ -33,7 +35,7 @@ impl InterpolationError {
 
     pub(crate) fn into_problem(self, path: &str, span: Span) -> ConfigProblem {
         ConfigProblem {
-            hint: self.hint,
+            hint: self.hint.map(Hint::from),
             ..ConfigProblem::error(path, format!("{path}: {}", self.message)).at(Some(span)).label(self.label)
         }
     }

@@ -7,6 +7,8 @@ use std::fmt;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
+use litepost_core::{Hint, HintScope, hint};
+
 /// Nobody reads more findings than this.
 pub(crate) const FINDINGS_MAX: usize = 200;
 
@@ -48,7 +50,7 @@ pub struct ConfigProblem {
     /// A second place, and what it is.
     pub also: Option<(Span, String)>,
     /// What to do next.
-    pub hint: Option<String>,
+    pub hint: Option<Hint>,
 }
 
 /// The problems that a caller treats differently from others.
@@ -142,7 +144,7 @@ impl ConfigProblem {
 
     /// Says what to do next.
     #[must_use]
-    pub fn hint(mut self, hint: impl Into<String>) -> Self {
+    pub fn hint(mut self, hint: impl Into<Hint>) -> Self {
         self.hint = Some(hint.into());
         self
     }
@@ -219,14 +221,14 @@ pub enum ConfigError {
 impl ConfigError {
     /// What to do next.
     #[must_use]
-    pub fn hint(&self) -> Option<String> {
+    pub fn hint(&self) -> Option<Hint> {
         match self {
             Self::Read { error, .. } if error.kind() == std::io::ErrorKind::InvalidData => {
                 Some("save the file as UTF-8".into())
             }
             Self::Read { .. } => Some("check the path and permissions, or pass another file with --config".into()),
-            Self::NotFound { .. } => Some("create one with `litepost init`, or pass its path with --config".into()),
-            Self::Variables { hint, .. } => Some(hint.clone()),
+            Self::NotFound { .. } => Some(hint!("create one with `litepost init`, or pass its path with --config")),
+            Self::Variables { hint, .. } => Some(hint.into()),
             Self::Invalid { .. } => None,
         }
     }
@@ -236,12 +238,12 @@ impl ConfigError {
 fn listed(source: &ConfigSource, problems: &[ConfigProblem]) -> String {
     let errors = problems.iter().filter(|p| p.severity == Severity::Error).count();
     let head = format!("{}: {}", source.name(), litepost_store::text::agreeing(errors, "error", "errors"));
-    problems.iter().fold(head, |text, problem| text + "\n" + &one_line(source, problem))
+    problems.iter().fold(head, |text, problem| text + "\n" + &one_line(source, problem, &HintScope::default()))
 }
 
 /// A finding as one line: `litepost.toml:4:1: error: app.shop: …`.
 #[must_use]
-pub fn one_line(source: &ConfigSource, problem: &ConfigProblem) -> String {
+pub fn one_line(source: &ConfigSource, problem: &ConfigProblem, scope: &HintScope) -> String {
     let place = problem.span.as_ref().map_or_else(String::new, |span| {
         let (line, column) = source.line_column(span.start);
         format!(":{line}:{column}")
@@ -250,7 +252,7 @@ pub fn one_line(source: &ConfigSource, problem: &ConfigProblem) -> String {
         Severity::Error => "error",
         Severity::Warning => "warning",
     };
-    let hint = problem.hint.as_ref().map_or_else(String::new, |h| format!(" ({h})"));
+    let hint = problem.hint.as_ref().map_or_else(String::new, |hint| format!(" ({})", hint.render(scope)));
     format!("{}{place}: {word}: {}{hint}", source.name(), problem.message)
 }
 

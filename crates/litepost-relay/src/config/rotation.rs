@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use litepost_connect::mask;
-use litepost_core::{Millis, Outcome, Unavailable, UnavailableKind};
+use litepost_core::{Hint, HintScope, Millis, Outcome, Unavailable, UnavailableKind, hint};
 use parking_lot::Mutex;
 
 use super::reader::{TomlEntry, TomlNode, TomlValue, table_of};
@@ -53,6 +53,25 @@ pub(super) fn with_secret_rotation(
         RotationState { factory, settings, refresh_interval_ms: None, refreshed_at: None, is_refreshing: false };
     let secrets = Arc::new(RotatingSecrets { kind, entries, state: Mutex::new(state) });
     Arc::new(RotatingFactory { secrets })
+}
+
+/// Why a secret cannot be replaced.
+enum RefreshError {
+    /// Its file or command has failed, with this message.
+    Unresolved(String),
+    /// The destination refuses it. That message may quote the value.
+    Invalid,
+    ChangesDelivery,
+}
+
+impl RefreshError {
+    fn explain(&self) -> Hint {
+        match self {
+            Self::Unresolved(message) => message.into(),
+            Self::Invalid => hint!("the new value is invalid; run `litepost check` for details"),
+            Self::ChangesDelivery => hint!("the new value changes how events are delivered; run `litepost reload`"),
+        }
+    }
 }
 
 struct RotatingSecrets {
@@ -118,16 +137,19 @@ impl RotatingSecrets {
                 state.factory = factory;
                 state.settings = settings;
             }
-            Err(error) => tracing::warn!(%destination, %error, "cannot refresh the secrets; keeping the current ones"),
+            Err(error) => {
+                let error = error.explain().render(&HintScope::default());
+                tracing::warn!(%destination, error, "cannot refresh the secrets; keeping the current ones");
+            }
         }
     }
 
     /// Resolves the secrets into `settings`, and builds a factory from them. `None` if they have not changed.
-    fn rebuild_factory(&self, settings: &mut SinkSettings) -> Result<Option<Arc<dyn SinkFactory>>, String> {
+    fn rebuild_factory(&self, settings: &mut SinkSettings) -> Result<Option<Arc<dyn SinkFactory>>, RefreshError> {
         let mut entries = self.entries.clone();
         let mut secrets = mask::SecretMasks::default();
         for (reference, text) in external_secrets(&mut entries) {
-            *text = reference.resolve(&settings.base_dir, &mut secrets)?;
+            *text = reference.resolve(&settings.base_dir, &mut secrets).map_err(RefreshError::Unresolved)?;
         }
 
         let connection = table_of(&entries);
@@ -137,9 +159,7 @@ impl RotatingSecrets {
 
         mask::register(&settings.destination, secrets);
         settings.connection = connection;
-        // The error's message may quote the value.
-        let generic_error = |_| "the new value is invalid; run `litepost check` for details".to_owned();
-        let factory = self.kind.make(settings).map_err(generic_error)?;
+        let factory = self.kind.make(settings).map_err(|_| RefreshError::Invalid)?;
 
         let delivery_properties = |factory: &dyn SinkFactory| {
             let SinkCapabilities { needs_watermark, remembers, batches_at_once, per_event, .. } =
@@ -147,7 +167,7 @@ impl RotatingSecrets {
             (needs_watermark, remembers, batches_at_once, per_event)
         };
         if delivery_properties(&*factory) != delivery_properties(&*self.current_factory()) {
-            return Err("the new value changes how events are delivered; run `litepost reload`".to_owned());
+            return Err(RefreshError::ChangesDelivery);
         }
         Ok(Some(factory))
     }

@@ -12,10 +12,12 @@ use litepost::lanes::LaneStore;
 use litepost::location::directory;
 use litepost::sqloutbox::{BridgeStepReport, ChainBreakKind, DrainLock, NamespaceRoute, SqloutboxBridge, is_present};
 use litepost::{StoreError, schema};
-use litepost_engine::{IDLE_POLL, TopicCoverage, WriterHandle};
+use litepost_core::{HintScope, hint};
+use litepost_engine::{IDLE_POLL, OutboxError, TopicCoverage, WriterHandle};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
+use super::config::OutboxConfig;
 use super::connection::FileConnection;
 use super::notifier::FileNotifier;
 use super::sqlite::SqliteLanes;
@@ -107,14 +109,21 @@ enum BridgeRoundOutcome {
 pub(super) struct BridgeTask {
     writer: WriterHandle,
     path: PathBuf,
+    hint_scope: HintScope,
     notifier: Arc<FileNotifier>,
     written: Arc<Notify>,
 }
 
 impl BridgeTask {
     /// Watches nothing yet.
-    pub(super) fn new(writer: WriterHandle, path: &Path, notifier: Arc<FileNotifier>) -> Self {
-        Self { writer, path: path.to_owned(), notifier, written: Arc::default() }
+    pub(super) fn new(writer: WriterHandle, config: &OutboxConfig, notifier: Arc<FileNotifier>) -> Self {
+        Self {
+            writer,
+            path: config.path().to_owned(),
+            hint_scope: config.hint_scope.clone(),
+            notifier,
+            written: Arc::default(),
+        }
     }
 
     /// Takes over until told to stop.
@@ -133,6 +142,7 @@ impl BridgeTask {
                     }
                 }
                 Err(error) => {
+                    let error = error.render(&self.hint_scope);
                     if told != error {
                         let file = self.path.display();
                         tracing::warn!(%file, %error, "cannot import sqloutbox rows; retrying");
@@ -163,14 +173,14 @@ impl BridgeTask {
             Ok((_, moved)) => moved > 0,
             Err(error) => {
                 let file = self.path.display();
-                tracing::error!(%file, %error, "cannot import sqloutbox rows");
+                tracing::error!(%file, error = error.render(&self.hint_scope), "cannot import sqloutbox rows");
                 false
             }
         }
     }
 
     /// Until nothing is left, or the log is full; with the rows that are in the log now.
-    async fn round(&self) -> Result<(BridgeRoundOutcome, u64), String> {
+    async fn round(&self) -> Result<(BridgeRoundOutcome, u64), OutboxError> {
         let mut all = BridgeStepReport::default();
         loop {
             let began = clock::instant();
@@ -204,8 +214,8 @@ impl BridgeTask {
             if finding.kind == ChainBreakKind::Missing {
                 tracing::error!(
                     %file,
-                    "{finding}. The namespace is blocked; run `litepost import --from DIR --accept-missing` to resume \
-                     after the gap"
+                    "{}", hint!("{finding}. The namespace is blocked; run `litepost import --from DIR --accept-missing` to resume \
+                     after the gap").render(&self.hint_scope)
                 );
             } else {
                 tracing::warn!(%file, "{finding}");

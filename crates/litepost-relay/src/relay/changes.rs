@@ -2,15 +2,17 @@
 //!
 //! Invariant: a failure here is logged once and retried, and never stops delivery.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use litepost::connection::{self, AccessMode};
+use litepost_core::HintScope;
 use litepost_replicate::Error;
 use litepost_replicate::changes::snapshot::{self, SnapshotStepOutcome};
 use litepost_replicate::changes::{self, CaptureDeclaration, CaptureReport, SchemaFollower};
 use parking_lot::Mutex;
 
+use super::config::OutboxConfig;
 use super::connection::{FileConnection, SchemaMark};
 use super::live_settings::SharedLiveSettings;
 
@@ -48,6 +50,7 @@ impl AppliedChanges {
 
 pub(super) struct ChangeCapture {
     path: PathBuf,
+    hint_scope: HintScope,
     settings: SharedLiveSettings,
     applied_changes: AppliedChanges,
     declaration: Option<CaptureDeclaration>,
@@ -68,12 +71,13 @@ impl ChangeCapture {
     /// Starts without a connection. A declaration that an earlier turn has applied to this `schema` needs no check.
     /// Despite the name of its type, `settings` also declares the tables to capture.
     pub(super) fn new(
-        path: &Path,
+        config: &OutboxConfig,
         settings: SharedLiveSettings,
         applied_changes: AppliedChanges,
         schema: &SchemaMark,
     ) -> Self {
-        let declaration = settings.capture_declaration(path);
+        let (path, hint_scope) = (config.path().to_owned(), config.hint_scope.clone());
+        let declaration = settings.capture_declaration(&path);
         let applied_declaration =
             declaration.as_ref().filter(|declaration| applied_changes.matches(declaration, schema));
         let phase = match applied_declaration {
@@ -82,7 +86,7 @@ impl ChangeCapture {
             None => CapturePhase::Unopened,
         };
 
-        Self { path: path.to_owned(), settings, applied_changes, declaration, phase, last_error: String::new() }
+        Self { path, hint_scope, settings, applied_changes, declaration, phase, last_error: String::new() }
     }
 
     /// Installs, repairs or removes triggers as needed. Returns true if that succeeded and the file has captured
@@ -103,7 +107,7 @@ impl ChangeCapture {
             Err(error) => {
                 self.last_error = error.to_string();
                 let database = self.path.display();
-                let hint = error.hint();
+                let hint = error.hint().render(&self.hint_scope);
                 tracing::warn!(%database, %error, hint, "cannot update the capture of changes; retrying");
             }
         }
@@ -172,7 +176,7 @@ impl ChangeCapture {
         }
 
         for warning in &report.warnings {
-            tracing::warn!(%database, "{warning}");
+            tracing::warn!(%database, "{}", warning.render(&self.hint_scope));
         }
         for error in &report.errors {
             tracing::error!(%database, "{error}");

@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use litepost_core::HintScope;
 use litepost_engine::DestinationConfig;
 use litepost_engine::settings::OnCopy;
 use litepost_replicate::changes::CaptureDeclaration;
@@ -85,6 +86,8 @@ pub struct OutboxConfig {
     pub on_copy: OnCopy,
     /// Set if the file is closed while it is idle, however few files there are.
     pub sleep_ms: Option<i64>,
+    /// The scope of the commands in its log lines. The relay sets it when it starts on the outbox.
+    pub hint_scope: HintScope,
 }
 
 impl OutboxConfig {

@@ -7,7 +7,6 @@ use std::path::{Path, PathBuf};
 use litepost::lanes::LaneStore;
 use litepost::{location, platform};
 use litepost_core::Millis;
-use litepost_engine::explain;
 use litepost_store::health::DISK_FULL_BELOW;
 
 use crate::clock;
@@ -29,7 +28,7 @@ impl DiskMonitor {
     /// low, or the reserve could not be maintained.
     pub(super) fn keep_reserve(&mut self, store: &mut LaneStore) -> bool {
         let is_space_low = store.keep_reserve().unwrap_or_else(|error| {
-            tracing::debug!(error = %explain(&error), "cannot keep disk space in reserve; retrying");
+            tracing::debug!(%error, "cannot keep disk space in reserve; retrying");
             true
         });
 

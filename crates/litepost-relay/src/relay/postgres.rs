@@ -5,14 +5,14 @@
 
 use std::sync::Arc;
 
-use litepost_core::Seq;
+use litepost_core::{HintScope, Seq};
 use litepost_engine::{
     BudgetShare, DestinationConfig, HintSubscription, Housekeeping, LaneConnection, OpenOutbox, Outbox, ReaderThread,
-    TopicCoverage, WithdrawnSinks, WriteHint, WriterThread, explain,
+    TopicCoverage, WithdrawnSinks, WriteHint, WriterThread,
 };
 use litepost_postgres::{EnqueueLimit, IntakeBacklog, PostgresStore, Sequencer};
 use litepost_store::lanes::StartPosition;
-use litepost_store::{LaneWrite, Store, StoreError};
+use litepost_store::{LaneError, LaneWrite, Store, StoreError};
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
@@ -78,6 +78,7 @@ pub(super) fn open(
         reader_hint: Mutex::default(),
         backlog,
         replaced: replaced.clone(),
+        hint_scope: config.hint_scope.clone(),
     });
     let sequencer = store.start_sequencer(on_sequenced(Arc::clone(&outbox), config.location.clone()))?;
 
@@ -110,7 +111,7 @@ fn on_sequenced(
 ) -> impl FnMut(Result<Seq, &StoreError>) + Send + 'static {
     let mut last_error = None;
     move |poll_result| {
-        let error = poll_result.err().map(explain);
+        let error = poll_result.err().map(|error| error.explain().render(&outbox.hint_scope));
         if let OutboxLocation::Postgres(shared_outbox) = &location {
             shared_outbox.state().lock().last_error = poll_result.err().map(StoreError::to_string);
         }
@@ -133,11 +134,16 @@ struct PostgresOutbox {
     /// The events that a drain must deliver although they are not in the log yet.
     backlog: Mutex<Option<IntakeBacklog>>,
     replaced: CancellationToken,
+    hint_scope: HintScope,
 }
 
 impl Outbox for PostgresOutbox {
     fn store(&self) -> &dyn Store {
         &self.store
+    }
+
+    fn hint_scope(&self) -> &HintScope {
+        &self.hint_scope
     }
 
     fn watch(&self, hint: WriteHint) -> HintSubscription {
@@ -160,7 +166,7 @@ impl Outbox for PostgresOutbox {
     }
 
     /// A `writer_class` keeps no journal on disk for this store.
-    fn require_settled(&self, _: &[Arc<str>; 2], _: &str, _: Seq) -> Result<(), String> {
+    fn require_settled(&self, _: &[Arc<str>; 2], _: &str, _: Seq) -> Result<(), LaneError> {
         Ok(())
     }
 }

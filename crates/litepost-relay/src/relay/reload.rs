@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future;
+use litepost_core::{DbDirTest, HintScope, OutboxFlag};
 use litepost_engine::log_scope::outbox_span;
 use litepost_engine::{
     DestinationConfig, DestinationUpdate, DestinationUpdates, LaneMemory, LaneReport, RelayHeartbeats, RunReport,
@@ -20,7 +21,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
 
-use super::config::{RelayConfig, SourceConfig};
+use super::config::{OutboxConfig, RelayConfig, SourceConfig};
 use super::live_settings::SharedLiveSettings;
 use super::notifier::FileNotifier;
 use super::source::{RecurringScheduler, ReplicaWakeState, SourceTask, StateBetweenTurns, TurnLimits};
@@ -113,6 +114,7 @@ pub(super) struct SourceSupervisor {
     until_idle: bool,
     pub(super) final_drain: Option<Duration>,
     pub(super) enqueues_recurring: bool,
+    pub(super) config_flag: Option<OutboxFlag>,
     reloads: bool,
     owner: String,
     notifier: Arc<FileNotifier>,
@@ -138,6 +140,7 @@ impl SourceSupervisor {
             until_idle,
             final_drain: None,
             enqueues_recurring: true,
+            config_flag: None,
             reloads,
             owner: rng::identity(),
             notifier: Arc::default(),
@@ -185,12 +188,23 @@ impl SourceSupervisor {
         self.next_id += 1;
         let stop = self.stop.child_token();
         let (sender, receiver) = mpsc::unbounded_channel();
+        let is_one_of_many = config.outbox.tenant.is_some() || config.outbox.may_be_missing;
+        let file = config.outbox.location.file().filter(|_| is_one_of_many).map(Path::to_owned);
+        let is_table = config.outbox.may_be_missing;
+        let hint_scope = HintScope {
+            selection: self.config_flag.clone(),
+            omits_selection: true,
+            has_several_outboxes: is_one_of_many,
+            outbox: file.as_ref().map(|file| file.display().to_string()),
+            is_in_db_dir: Some(DbDirTest(Arc::new(move |_| is_table))),
+        };
+
         let scheduler = RecurringScheduler::new(config.outbox.location.clone());
         if self.enqueues_recurring {
             scheduler.configure(&config.live.recurring);
         }
         let source = SourceTask {
-            config: config.outbox.clone(),
+            config: OutboxConfig { hint_scope, ..config.outbox.clone() },
             destinations: config.destinations.clone(),
             owner: self.owner.clone(),
             notifier: Arc::clone(&self.notifier),
@@ -214,8 +228,6 @@ impl SourceSupervisor {
             between: StateBetweenTurns::default(),
             scheduler: scheduler.clone(),
         };
-        let is_one_of_many = config.outbox.tenant.is_some() || config.outbox.may_be_missing;
-        let file = config.outbox.location.file().filter(|_| is_one_of_many).map(Path::to_owned);
         let span = file.as_deref().map_or_else(tracing::Span::none, outbox_span);
         self.tasks.spawn(async move { (id, run_source(source, file).await) }.instrument(span));
         let orders = self.reloads.then_some(sender);

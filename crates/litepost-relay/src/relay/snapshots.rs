@@ -2,13 +2,16 @@
 //!
 //! Invariant: a run that ends when it is idle reports success only if no snapshot is unfinished.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
-use litepost_engine::{Dispatcher, DrainOutcome, LaneReport, WriterHandle};
+use litepost_core::{HintScope, hint};
+use litepost_engine::{Dispatcher, DrainOutcome, LaneReport, OutboxError, WriterHandle};
 use litepost_replicate::changes::snapshot::SnapshotStepOutcome;
+use litepost_store::LaneError;
 use tokio_util::sync::CancellationToken;
 
+use super::config::OutboxConfig;
 use super::sqlite::SqliteLanes;
 use crate::clock;
 
@@ -20,12 +23,13 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 pub(super) struct SnapshotTask {
     writer: WriterHandle,
     path: PathBuf,
+    hint_scope: HintScope,
     stop: CancellationToken,
 }
 
 impl SnapshotTask {
-    pub(super) fn new(writer: WriterHandle, path: &Path, stop: CancellationToken) -> Self {
-        Self { writer, path: path.to_owned(), stop }
+    pub(super) fn new(writer: WriterHandle, config: &OutboxConfig, stop: CancellationToken) -> Self {
+        Self { writer, path: config.path().to_owned(), hint_scope: config.hint_scope.clone(), stop }
     }
 
     /// Writes snapshots as they are requested, until the file is closed.
@@ -36,7 +40,7 @@ impl SnapshotTask {
             let is_waiting_for_room = matches!(last_step, Ok(SnapshotStepOutcome::Waiting(_)));
             let pause = if is_waiting_for_room { RETRY_INTERVAL } else { CHECK_INTERVAL };
 
-            let error = last_step.err().unwrap_or_default();
+            let error = last_step.err().map_or_default(|error| error.render(&self.hint_scope));
             if !error.is_empty() && error != last_error {
                 tracing::warn!(database = %self.path.display(), %error, "cannot write a snapshot; retrying");
             }
@@ -62,28 +66,25 @@ impl SnapshotTask {
                 // Delivery has made room for more chunks.
                 Ok(_) if has_appended && !self.stop.is_cancelled() && dispatcher.reports().iter().all(is_drained) => {}
                 Ok(SnapshotStepOutcome::Waiting(table)) => {
-                    break format!("the snapshot of the table {table} is unfinished");
+                    break hint!("the snapshot of the table {table} is unfinished");
                 }
-                Ok(_) => break "a snapshot is unfinished".to_owned(),
-                Err(error) => break format!("cannot write a snapshot: {error}"),
+                Ok(_) => break hint!("a snapshot is unfinished"),
+                Err(error) => break hint!("cannot write a snapshot: {}", error.explain()),
             }
         };
 
         for report in dispatcher.reports().iter_mut().filter(|report| is_drained(report)) {
-            report.drained = DrainOutcome::Failed { error: error.clone() };
+            report.drained = DrainOutcome::Failed { error: LaneError::new(error.clone()) };
         }
     }
 
     /// Appends chunks for as long as it can. Returns whether there were any, and the step that ended it.
-    async fn append_chunks(&self) -> (bool, Result<SnapshotStepOutcome, String>) {
+    async fn append_chunks(&self) -> (bool, Result<SnapshotStepOutcome, OutboxError>) {
         let mut has_appended = false;
         loop {
             let began_at = clock::instant();
-            let step = match self.writer.call_as(|lanes: &mut SqliteLanes| Ok(lanes.continue_snapshot())).await {
-                Ok(step) => step.map_err(|error| error.to_string()),
-                Err(error) => Err(error),
-            };
-
+            let step = self.writer.call_as(|lanes: &mut SqliteLanes| Ok(lanes.continue_snapshot())).await;
+            let step = step.and_then(|step| step.map_err(OutboxError::other));
             match &step {
                 Ok(SnapshotStepOutcome::Appended) => {}
                 Ok(SnapshotStepOutcome::Completed(table)) => {

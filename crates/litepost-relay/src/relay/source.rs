@@ -20,10 +20,12 @@ use std::path::Path;
 use std::sync::Arc;
 
 use litepost::connection::{self, AccessMode};
+use litepost_core::hint;
 use litepost_engine::{
     BudgetShare, DestinationConfig, DestinationUpdate, DestinationUpdates, Dispatcher, DispatcherSettings,
     DrainOutcome, LaneMemory, LaneReport, OpenOutbox, RelayHeartbeats, failed_lanes,
 };
+use litepost_store::LaneError;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
 
@@ -105,7 +107,7 @@ impl SourceTask {
         let registered = Dispatcher::register(open, &mut self.destinations, &mut self.orders, settings).await;
         let mut lanes = match registered {
             Ok(lanes) => lanes,
-            Err(error) => return self.failed(&error),
+            Err(error) => return self.failed(&error.into()),
         };
 
         let table_file = self.table_files.of_outbox(&self.config);
@@ -115,8 +117,8 @@ impl SourceTask {
         }
 
         // After registration, so that a destination that starts with the next event gets sqloutbox's pending rows.
-        let bridging = BridgeTask::new(open.writer.handle(), self.config.path(), Arc::clone(&self.notifier));
-        let snapshots = SnapshotTask::new(open.writer.handle(), self.config.path(), self.stop.clone());
+        let bridging = BridgeTask::new(open.writer.handle(), &self.config, Arc::clone(&self.notifier));
+        let snapshots = SnapshotTask::new(open.writer.handle(), &self.config, self.stop.clone());
         if self.until_idle {
             bridging.once().await;
             self.scheduler.drain(&open.outbox, &mut lanes).await;
@@ -136,7 +138,7 @@ impl SourceTask {
         lanes.finish()
     }
 
-    fn failed(&self, error: &str) -> Vec<LaneReport> {
+    fn failed(&self, error: &LaneError) -> Vec<LaneReport> {
         self.destinations.iter().flat_map(|destination| failed_lanes(destination, error)).collect()
     }
 }
@@ -169,11 +171,11 @@ async fn drain_old_queue(
             report.drained == DrainOutcome::Everything && takers.contains(&report.destination)
         };
         for report in lanes.reports().iter_mut().filter(late) {
-            let error = format!(
+            let error = hint!(
                 "{rows} rows of {namespace} in sqloutbox's queue cannot be imported; run `litepost verify` for \
                      details"
             );
-            report.drained = DrainOutcome::Failed { error };
+            report.drained = DrainOutcome::Failed { error: LaneError::new(error) };
         }
     }
 }

@@ -11,13 +11,13 @@ use litepost::log::LogReader;
 use litepost::sqloutbox::BridgeStepReport;
 use litepost::write_lock::MigrationGuard;
 use litepost::{SqliteStore, StoreError};
-use litepost_core::Seq;
+use litepost_core::{HintScope, Seq, hint};
 use litepost_engine::{
     BudgetShare, DestinationConfig, HintSubscription, Housekeeping, HousekeepingCarryover, LaneConnection, OpenOutbox,
-    Outbox, ReaderThread, TopicCoverage, WithdrawnSinks, WriteHint, WriterThread, explain,
+    Outbox, ReaderThread, TopicCoverage, WithdrawnSinks, WriteHint, WriterThread,
 };
 use litepost_replicate::changes::snapshot;
-use litepost_store::{LaneWrite, Store};
+use litepost_store::{LaneError, LaneWrite, Store};
 use tokio_util::sync::CancellationToken;
 
 use super::bridge::SqloutboxQueue;
@@ -122,7 +122,7 @@ impl OpenRequest {
         store_limit_and_claim(&config, &mut file_connection.store)?;
         live_settings.write_settings(path, &mut file_connection.store)?;
         let mut change_capture =
-            ChangeCapture::new(path, live_settings.clone(), applied_changes, &file_connection.schema);
+            ChangeCapture::new(&config, live_settings.clone(), applied_changes, &file_connection.schema);
         let has_captured_tables = change_capture.poll(&file_connection);
         let origin = file_connection.store.origin().ok();
 
@@ -130,8 +130,12 @@ impl OpenRequest {
         log.keep_pages(READER_CACHE_KIB)?;
         log.set_default_source(config.tenant.as_deref());
 
-        let outbox: Arc<dyn Outbox> =
-            Arc::new(SqliteOutbox { store: SqliteStore::new(path), file: Arc::clone(&file), notifier });
+        let outbox: Arc<dyn Outbox> = Arc::new(SqliteOutbox {
+            store: SqliteStore::new(path),
+            file: Arc::clone(&file),
+            notifier,
+            hint_scope: config.hint_scope.clone(),
+        });
         let lanes = SqliteLanes {
             change_capture,
             sqloutbox_queue,
@@ -141,6 +145,7 @@ impl OpenRequest {
             path: path.to_owned(),
             coverage: coverage.clone(),
             replica_capture: ReplicaCapture::default(),
+            hint_scope: config.hint_scope.clone(),
             file_connection,
         };
 
@@ -189,11 +194,16 @@ struct SqliteOutbox {
     store: SqliteStore,
     file: Arc<OpenFile>,
     notifier: Arc<FileNotifier>,
+    hint_scope: HintScope,
 }
 
 impl Outbox for SqliteOutbox {
     fn store(&self) -> &dyn Store {
         &self.store
+    }
+
+    fn hint_scope(&self) -> &HintScope {
+        &self.hint_scope
     }
 
     fn watch(&self, hint: WriteHint) -> HintSubscription {
@@ -208,7 +218,7 @@ impl Outbox for SqliteOutbox {
         self.file.is_replaced()
     }
 
-    fn require_settled(&self, names: &[Arc<str>; 2], origin: &str, settled_seq: Seq) -> Result<(), String> {
+    fn require_settled(&self, names: &[Arc<str>; 2], origin: &str, settled_seq: Seq) -> Result<(), LaneError> {
         writer_journal::require_settled(self.store.path(), names, origin, settled_seq)
     }
 }
@@ -223,6 +233,7 @@ pub(super) struct SqliteLanes {
     path: PathBuf,
     coverage: TopicCoverage,
     replica_capture: ReplicaCapture,
+    hint_scope: HintScope,
     /// Last, because it must outlive the other connections.
     file_connection: FileConnection,
 }
@@ -303,7 +314,7 @@ impl LaneConnection for SqliteLanes {
             && !is_pruning
             && let Err(error) = self.sqloutbox_queue.reserve_numbers(&mut self.file_connection.store)
         {
-            tracing::debug!(error = %explain(&error), "cannot advance sqloutbox's sequence; retrying");
+            tracing::debug!(%error, "cannot advance sqloutbox's sequence; retrying");
         }
         is_wal_active
     }
@@ -319,10 +330,11 @@ impl LaneConnection for SqliteLanes {
     /// replaces, past the numbers that destinations have written, so that a user can go back to it.
     fn closing(&mut self) {
         if let Err(error) = self.sqloutbox_queue.reserve_numbers(&mut self.file_connection.store) {
-            tracing::warn!(error = %explain(&error), "run `litepost run --until-idle` before going back to sqloutbox");
+            let hint = hint!("run `litepost run --until-idle` before going back to sqloutbox").render(&self.hint_scope);
+            tracing::warn!(error = error.explain().render(&self.hint_scope), "{hint}");
         }
         if let Err(error) = self.before_housekeeping() {
-            tracing::debug!(error = %explain(&error), "cannot maintain the outbox");
+            tracing::debug!(%error, "cannot maintain the outbox");
         }
     }
 }

@@ -10,7 +10,6 @@ use std::time::SystemTime;
 use litepost::StoreError;
 use litepost::lanes::{CheckpointMode, CheckpointResult, LaneStore};
 use litepost_core::Millis;
-use litepost_engine::explain;
 
 use super::replaced::OpenFile;
 use crate::clock;
@@ -57,7 +56,7 @@ impl WalCheckpointer {
             match store.checkpoint(CheckpointMode::Passive) {
                 Ok(result) if result.busy || result.left() > 0 => {}
                 Ok(_) => self.idle_at = None,
-                Err(error) => tracing::debug!(error = %explain(&error), "checkpoint failed"),
+                Err(error) => tracing::debug!(%error, "checkpoint failed"),
             }
         }
     }
@@ -85,7 +84,7 @@ impl WalCheckpointer {
 
     fn move_if_worth_it(&mut self, store: &mut LaneStore) {
         if let Err(error) = self.try_to_move(store) {
-            tracing::debug!(error = %explain(&error), "checkpoint failed");
+            tracing::debug!(%error, "checkpoint failed");
         }
     }
 
@@ -128,7 +127,7 @@ impl WalCheckpointer {
                 }
                 self.pinned_at = result.busy.then_some(result.moved);
             }
-            Err(error) => tracing::debug!(error = %explain(&error), "checkpoint failed"),
+            Err(error) => tracing::debug!(%error, "checkpoint failed"),
         }
     }
 

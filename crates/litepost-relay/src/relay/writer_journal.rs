@@ -9,7 +9,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use litepost::connection::{self, AccessMode};
-use litepost_core::Seq;
+use litepost_core::{Seq, hint};
+use litepost_store::LaneError;
 
 /// The journal's flags for an event that was executed, or may have been.
 const POSSIBLY_APPLIED_FLAGS: i64 = 1 | 2;
@@ -21,7 +22,7 @@ pub(super) fn require_settled(
     names: &[Arc<str>; 2],
     origin: &str,
     settled_seq: Seq,
-) -> Result<(), String> {
+) -> Result<(), LaneError> {
     let outbox_name = outbox_path.file_name().unwrap_or_default().display();
     // A journal has the first form of name in a `db_dir`, and the second beside a single database.
     let journal_stems =
@@ -34,11 +35,11 @@ pub(super) fn require_settled(
             Ok(count) => format!("may have applied {count} pending events, which this type would repeat"),
             Err(error) => format!("left a journal that cannot be read ({error})"),
         };
-        return Err(format!(
+        return Err(LaneError::new(hint!(
             "the destination's former writer_class {problem}; restore writer_class, run \
                  `litepost run --until-idle`, then change the type; to accept duplicates instead, delete {}",
             journal_path.display()
-        ));
+        )));
     }
     Ok(())
 }

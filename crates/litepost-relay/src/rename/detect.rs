@@ -7,13 +7,12 @@
 use std::sync::Arc;
 
 use litepost::StoreError;
-use litepost_core::{HeaderFilter, Seq, TopicFilter, Unavailable, UnavailableKind};
+use litepost_core::{Argument, HeaderFilter, Hint, Seq, TopicFilter, Unavailable, UnavailableKind, hint};
 use litepost_store::Snapshot;
 use litepost_store::ledger::LaneHistory;
 use litepost_store::operations::{RenameCandidate, delivered_with_ledger};
 use litepost_store::routing::first_era;
 use litepost_store::snapshot::OutboxIdentity;
-use litepost_store::text::quoted;
 
 use crate::config::{Config, DeliveryPolicy, Destination, OutboxFile, StartSetting};
 use crate::inspect::InspectionFinding;
@@ -32,8 +31,8 @@ pub(crate) struct RenameDetector {
     configured_names: Vec<Arc<str>>,
     /// Set for a destination that begins at the start of a file of a `db_dir`.
     table: Option<FolderTable>,
-    /// ` --config PATH`, quoted for a shell; empty for a configuration without a file.
-    config_flag: String,
+    /// `--config PATH`, unless the configuration has no file.
+    config_flag: Option<Argument>,
 }
 
 /// The table of a file in a `db_dir`.
@@ -116,8 +115,7 @@ impl RenameDetector {
             topics: file.table.as_ref().map_or_else(|| destination.filter(), |table| TopicFilter::exact([table])),
             headers: (!destination.headers.is_empty()).then(|| destination.header_filter()),
             configured_names: app_destinations.map(|other| Arc::clone(&other.name)).collect(),
-            config_flag: config_path
-                .map_or_default(|config_path| format!(" --config {}", quoted(&config_path.to_string_lossy()))),
+            config_flag: config_path.map(|path| Argument::option("--config", path.display())),
         }
     }
 
@@ -128,11 +126,11 @@ impl RenameDetector {
             && let Some(from) = self.read_outbox(Self::previous_table_destination).await?
         {
             let message = format!("{} would receive statements that {from} may have delivered", self.name);
-            let hint = format!(
+            let hint = hint!(
                 "if both use the same database, make sure that {from} has nothing pending, then run {}; otherwise run \
-                 `litepost forget --reapply {}{}`",
+                 `litepost forget --reapply {..} {..}`",
                 self.rename_command(&from, &self.name),
-                quoted(&from),
+                [Argument::Value(from.to_string())],
                 self.config_flag
             );
             return Ok(Some(InspectionFinding::broken(message, hint)));
@@ -148,7 +146,7 @@ impl RenameDetector {
             evidence.unfinished_renames.iter().find(|(from, to)| *self.name == *from || *self.name == *to)
         {
             let message = format!("the rename of {from} to {to} is not finished");
-            return Ok(Some(InspectionFinding::broken(message, format!("run {}", self.rename_command(from, to)))));
+            return Ok(Some(InspectionFinding::broken(message, hint!("run {}", self.rename_command(from, to)))));
         }
 
         // The candidates for its old name have delivered with a ledger, and are no longer configured.
@@ -172,10 +170,10 @@ impl RenameDetector {
                     "{to} would reapply statements that {from} already applied to the same database; {from} is no \
                      longer in the configuration"
                 );
-                let hint = format!(
-                    "if it was renamed, run {}; to apply them again, run `litepost forget --reapply {}{}`",
+                let hint = hint!(
+                    "if it was renamed, run {}; to apply them again, run `litepost forget --reapply {..} {..}`",
                     self.rename_command(from, to),
-                    quoted(from),
+                    [Argument::Value(from.to_string())],
                     self.config_flag
                 );
                 return Ok(Some(InspectionFinding::broken(message, hint)));
@@ -295,7 +293,7 @@ impl RenameDetector {
         task_result.unwrap_or_else(|join_error| Err(join_error.to_string())).map_err(to_outage)
     }
 
-    fn rename_command(&self, from: &str, to: &str) -> String {
-        format!("`litepost rename {} {}{}`", quoted(from), quoted(to), self.config_flag)
+    fn rename_command(&self, from: &str, to: &str) -> Hint {
+        hint!("`litepost rename {from} {to} {..}`", self.config_flag)
     }
 }

@@ -9,7 +9,7 @@ mod detect;
 use crate::sink::ledger_rows;
 use litepost::StoreError;
 
-use litepost_core::{Seq, Unavailable};
+use litepost_core::{Seq, Unavailable, hint};
 use litepost_store::Snapshot;
 use litepost_store::ledger::LaneHistory;
 use litepost_store::operations::Operator;
@@ -90,8 +90,10 @@ pub async fn rename(
         });
         if has_applied_events {
             let message = format!("{} has already applied statements under its new name", to.name);
-            let way_out = "check the destination for statements that were applied twice, then remove the old name with \
-                 `litepost forget OLD_NAME`";
+            let way_out = hint!(
+                "check the destination for statements that were applied twice, then remove the old name with \
+                 `litepost forget OLD_NAME`"
+            );
             return Err(StoreError::Refused { message, way_out }.into());
         }
         operator.begin_rename(from, &to.name)?;

@@ -61,7 +61,7 @@ impl SinkFactory for CheckedFactory {
     fn connect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Box<dyn Sink>, Unavailable>> {
         Box::pin(async move {
             if let Some(InspectionFinding { message, hint, .. }) = self.rename_detector.find_rename().await? {
-                return Err(Unavailable::stopped(StopReason::Renamed, &message, &hint));
+                return Err(Unavailable::stopped(StopReason::Renamed, &message, hint));
             }
 
             let dead_rows = self.follows_dead_rows.then(|| self.outbox.store().into());

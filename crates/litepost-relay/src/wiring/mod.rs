@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use litepost::limits::ByteLimit;
 use litepost_core::pipeline::OnDead;
-use litepost_core::{BreakerPolicy, LaneAssignment, Ordering, PipelineConfig, TopicFilter};
+use litepost_core::{BreakerPolicy, HintScope, LaneAssignment, Ordering, PipelineConfig, TopicFilter};
 use litepost_engine::settings::DestinationSettings;
 use litepost_replicate::changes::CaptureDeclaration;
 use litepost_store::lanes::DestinationFilter;
@@ -167,6 +167,7 @@ fn source(config: &Config, file: &OutboxFile, changes: Option<CaptureDeclaration
         tenant: tenant(config, file),
         on_copy,
         sleep_ms,
+        hint_scope: HintScope::default(),
     };
     SourceConfig { outbox, live, destinations }
 }

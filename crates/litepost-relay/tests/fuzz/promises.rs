@@ -5,6 +5,7 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use litepost_core::HintScope;
 use litepost_relay::config::{Config, ConfigError, LoadPurpose, VariableSources, one_line};
 
 /// The value of every variable.
@@ -62,9 +63,13 @@ pub(crate) fn load(folder: &Path, text: &[u8]) {
                     problem.message
                 );
             }
-            let line = one_line(&source, problem);
+            let line = one_line(&source, problem, &HintScope::default());
             assert!(!line.is_empty());
-            let shown = format!("{line} {} {}", problem.label, problem.hint.clone().unwrap_or_default());
+            let shown = format!(
+                "{line} {} {}",
+                problem.label,
+                problem.hint.clone().unwrap_or_default().render(&HintScope::default())
+            );
             assert!(!shown.contains(SECRET), "the value of a variable is shown: {shown}");
         }
     }

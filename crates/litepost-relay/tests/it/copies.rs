@@ -51,8 +51,11 @@ pub(crate) fn fast_forward(path: &Path, dry_run: bool) -> EpochChangeReport {
 #[track_caller]
 pub(crate) fn refused(report: &RunReport) {
     let DrainOutcome::Failed { error } = only(report) else { panic!("{report:?}") };
-    assert!(error.contains("is a copy of the outbox (a restored backup"), "{error}");
-    assert!(error.contains("`litepost adopt`") && error.contains("`litepost fast-forward`"), "{error}");
+    assert!(error.encode().contains("is a copy of the outbox (a restored backup"), "{error:?}");
+    assert!(
+        error.encode().contains("`litepost adopt`") && error.encode().contains("`litepost fast-forward`"),
+        "{error:?}"
+    );
 }
 
 /// A statement per number; delivered twice it fails, since `id` is the primary key.

@@ -215,7 +215,7 @@ pub(crate) fn only(report: &RunReport) -> &DrainOutcome {
 /// The errors of the lanes that are unavailable or have failed, one per line.
 pub(crate) fn errors(report: &RunReport) -> String {
     let errors = report.lanes.iter().filter_map(|lane| match &lane.drained {
-        DrainOutcome::Unavailable { error } | DrainOutcome::Failed { error } => Some(error.as_str()),
+        DrainOutcome::Unavailable { error } | DrainOutcome::Failed { error } => Some(error.encode()),
         _ => None,
     });
     errors.collect::<Vec<_>>().join("\n")

@@ -109,7 +109,7 @@ async fn a_drain_says_what_could_not_be_delivered() {
     desk.statement("k", "INSERT INTO stock VALUES (?, ?)", &[1, -1]);
     let report = desk.drain().await;
     assert!(
-        matches!(only(&report), DrainOutcome::Unavailable { error } if error.contains("does not exist")),
+        matches!(only(&report), DrainOutcome::Unavailable { error } if error.encode().contains("does not exist")),
         "{report:?}"
     );
     desk.target();
@@ -164,7 +164,7 @@ async fn a_restored_outbox_is_recognised_by_the_ledger_and_applies_nothing() {
     desk.statement("k", "INSERT INTO stock VALUES (?, ?)", &[3, 1]);
     let report = desk.drain().await;
     assert!(
-        matches!(only(&report), DrainOutcome::Unavailable { error } if error.contains("restored from a backup or copied")),
+        matches!(only(&report), DrainOutcome::Unavailable { error } if error.encode().contains("restored from a backup or copied")),
         "{report:?}"
     );
     assert_eq!(desk.stock(), [(1, 1), (2, 1)], "the new event is neither applied nor taken for applied");

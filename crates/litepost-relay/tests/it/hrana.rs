@@ -143,7 +143,7 @@ async fn a_stream_is_followed_to_its_base_url_and_a_redirect_never_to_another_ho
         desk.statement("k", "INSERT INTO stock VALUES (?, 1)", &[i64::from(status)]);
         let report = desk.drain().await;
         assert!(
-            matches!(only(&report), DrainOutcome::Unavailable { error } if error.contains("not followed")),
+            matches!(only(&report), DrainOutcome::Unavailable { error } if error.encode().contains("not followed")),
             "{report:?}"
         );
         server.heal();
@@ -162,7 +162,12 @@ async fn a_wrong_token_stops_everything_and_is_never_told() {
     let report = desk.drain().await;
     let DrainOutcome::Unavailable { error } = only(&report) else { panic!("{report:?}") };
     // The server's answer repeats the token; what people see does not.
-    assert!(error.contains("401") && error.contains("not the right token") && !error.contains("wr0ng"), "{error}");
+    assert!(
+        error.encode().contains("401")
+            && error.encode().contains("not the right token")
+            && !error.encode().contains("wr0ng"),
+        "{error:?}"
+    );
     assert_eq!(desk.number("SELECT count(*) FROM litepost_dead"), 0);
 }
 
@@ -197,7 +202,7 @@ async fn an_answer_without_an_end_is_cut_off_and_costs_no_event_an_attempt() {
     desk.statement("k", "INSERT INTO stock VALUES (?, 1)", &[1]);
     let done = desk.drain().await;
     let DrainOutcome::Unavailable { error } = only(&done) else { panic!("{done:?}") };
-    assert!(error.contains("sent a response larger than 67108864 bytes"), "{error}");
+    assert!(error.encode().contains("sent a response larger than 67108864 bytes"), "{error:?}");
     assert!(most.load(Ordering::SeqCst) < 96 << 20, "{} bytes were taken", most.load(Ordering::SeqCst));
     assert_eq!(desk.number("SELECT count(*) FROM litepost_dead"), 0);
 }
@@ -289,7 +294,7 @@ async fn a_server_that_ignores_conditions_is_told_at_connect() {
     let report = desk.drain().await;
     assert!(
         matches!(only(&report), DrainOutcome::Unavailable { error }
-            if error.contains("does not support conditional Hrana batches")),
+            if error.encode().contains("does not support conditional Hrana batches")),
         "{report:?}"
     );
     assert_eq!(desk.stock(), []);
@@ -325,7 +330,7 @@ mod system {
             config(&desk, &url, "", &trusted);
             let report = desk.drain().await;
             assert!(
-                matches!(only(&report), DrainOutcome::Unavailable { error } if error.contains("certificate")),
+                matches!(only(&report), DrainOutcome::Unavailable { error } if error.encode().contains("certificate")),
                 "{report:?}"
             );
         }
@@ -454,7 +459,7 @@ mod system {
         desk.statement("k", "INSERT INTO stock VALUES (?, 1)", &[1]);
         let report = desk.drain().await;
         assert!(
-            matches!(only(&report), DrainOutcome::Unavailable { error } if error.contains("SQLITE_BUSY")),
+            matches!(only(&report), DrainOutcome::Unavailable { error } if error.encode().contains("SQLITE_BUSY")),
             "{report:?}"
         );
         lock.execute_batch("ROLLBACK").unwrap();

@@ -180,7 +180,7 @@ async fn a_redirect_is_not_followed() {
     let report = desk.drain().await;
     let DrainOutcome::Unavailable { error } = only(&report) else { panic!("{report:?}") };
     assert_eq!(
-        *error,
+        error.encode(),
         format!(
             "{} answered 302 Found with Location {} (redirects are not followed; set url to the new address, or \
              delivered_if.302 if the receiver acts before it redirects)",
@@ -215,7 +215,7 @@ async fn a_server_that_hangs_costs_no_attempt_and_is_told() {
     desk.event("orders", "k", "1");
     let report = desk.drain().await;
     let DrainOutcome::Unavailable { error } = only(&report) else { panic!("{report:?}") };
-    assert_eq!(*error, format!("{}: error sending request: operation timed out", server.url()));
+    assert_eq!(error.encode(), format!("{}: error sending request: operation timed out", server.url()));
     assert_eq!((dead(&desk), desk.number("SELECT count(*) FROM litepost_blocked")), (String::new(), 0));
     server.script.lock().unwrap().clear();
     desk.drain_everything().await;
@@ -257,8 +257,8 @@ async fn a_server_that_is_not_there_is_told() {
     desk.event("orders", "k", "1");
     let report = desk.drain().await;
     let DrainOutcome::Unavailable { error } = only(&report) else { panic!("{report:?}") };
-    assert!(error.starts_with(&url) && error.contains("Connection refused"), "{error}");
-    assert!(!error.contains("hunter22"), "{error}");
+    assert!(error.encode().starts_with(&url) && error.encode().contains("Connection refused"), "{error:?}");
+    assert!(!error.encode().contains("hunter22"), "{error:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -270,7 +270,7 @@ async fn what_is_configured_never_shows_whatever_the_server_says() {
     desk.event("orders", "k", "1");
     let report = desk.drain().await;
     let DrainOutcome::Unavailable { error } = only(&report) else { panic!("{report:?}") };
-    assert!(!error.contains("s3cret-token"), "{error}");
+    assert!(!error.encode().contains("s3cret-token"), "{error:?}");
     let shown = desk.text("SELECT coalesce(state_error, '') FROM litepost_cursor");
     assert!(!shown.contains("s3cret-token"), "{shown}");
 }

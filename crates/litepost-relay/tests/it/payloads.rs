@@ -63,7 +63,7 @@ fn what_is_large_goes_to_the_store_first_and_waits_when_it_cannot() {
     desk.write(NewEvent::new("orders", "small"), Some("k"), b"small");
     let report = desk.drain();
     let DrainOutcome::Unavailable { error } = &report.lanes[0].drained else { panic!("{report:?}") };
-    assert!(error.contains("claim check") && error.contains("store"), "{error}");
+    assert!(error.encode().contains("claim check") && error.encode().contains("store"), "{error:?}");
     assert_eq!((server.asked(), desk.dead()), (0, 0), "nothing leaves before its payload is safe");
     fs::create_dir(desk.path("store")).unwrap();
     desk.drain_everything();
@@ -166,7 +166,10 @@ mod system {
         desk.write(NewEvent::new("payments.eu", "card 4242"), Some("k"), b"");
         let report = desk.drain();
         let DrainOutcome::Unavailable { error } = &report.lanes[0].drained else { panic!("{report:?}") };
-        assert!(error.contains("claim check: s3://payloads/shop/out") && error.contains("NoSuchBucket"), "{error}");
+        assert!(
+            error.encode().contains("claim check: s3://payloads/shop/out") && error.encode().contains("NoSuchBucket"),
+            "{error:?}"
+        );
         assert_eq!((server.asked(), desk.dead()), (0, 0), "nothing leaves before its payload is safe");
         account.script("bucket", "payloads");
         desk.drain_everything();

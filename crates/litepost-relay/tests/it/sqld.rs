@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use litepost_core::{BindValue, Lane};
+use litepost_core::{BindValue, HintScope, Lane};
 use litepost_relay::config::{Config, LoadPurpose};
 use litepost_relay::inspect::FindingKind;
 use litepost_testkit::hrana::{HranaFault, HranaOptions, HranaServer};
@@ -92,7 +92,12 @@ async fn inspection_finds_a_server_that_does_not_sync_its_commits() {
     let config = Config::load(&desk.path("litepost.toml"), LoadPurpose::Deliver).unwrap();
     let context = crate::lanes::context(0, Lane::ONLY, 0, &[]);
     let found = config.apps[0].destinations[0].factory.inspect(&context).await.unwrap();
-    assert!(found.iter().any(|f| f.kind == FindingKind::Weaker && f.hint.contains("durability_mode")), "{found:?}");
+    assert!(
+        found
+            .iter()
+            .any(|f| f.kind == FindingKind::Weaker && f.hint.render(&HintScope::default()).contains("durability_mode")),
+        "{found:?}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -130,7 +130,7 @@ pub(crate) fn withdraw_refused_splits(world: &mut World<'_>, report: &RunReport)
     let is_refusal =
         |error: &str| error.contains("cannot reassign lanes") || error.contains("make one change at a time");
     for lane in &report.lanes {
-        if matches!(&lane.drained, DrainOutcome::Failed { error } if is_refusal(error)) {
+        if matches!(&lane.drained, DrainOutcome::Failed { error } if is_refusal(&error.encode())) {
             let split = world.read(|state| state.split(&lane.destination));
             let slot = world.layout.slot_of(&lane.destination);
             let destination = &mut world.layout.0[slot];

@@ -23,7 +23,11 @@ pub(crate) fn fail_over(world: &mut World<'_>, lags: bool) {
 /// Adopts the outbox if a destination has stopped because a failover lost the record of a failed event.
 pub(crate) fn adopt_if_stopped(world: &mut World<'_>, report: &RunReport) {
     let is_stop = |error: &str| error.contains("missing from the outbox");
-    if report.lanes.iter().any(|lane| matches!(&lane.drained, DrainOutcome::Unavailable { error } if is_stop(error))) {
+    if report
+        .lanes
+        .iter()
+        .any(|lane| matches!(&lane.drained, DrainOutcome::Unavailable { error } if is_stop(&error.encode())))
+    {
         assert!(world.oracle.may_stop, "stopped although nothing was lost: {report:?}");
         adopt(world);
     }

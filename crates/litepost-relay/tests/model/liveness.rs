@@ -52,7 +52,7 @@ fn needs_operator(world: &World<'_>, slot: usize, topic: usize) -> bool {
     own.flat_map(|status| &status.problems).any(|problem| match problem {
         HealthProblem::Stopped { .. } | HealthProblem::Copied => true,
         HealthProblem::Unavailable { error } => {
-            waits_for_paused(error) || NEEDS_OPERATOR.iter().any(|part| error.contains(part))
+            waits_for_paused(&error.encode()) || NEEDS_OPERATOR.iter().any(|part| error.encode().contains(part))
         }
         HealthProblem::Paused(pauses) => {
             is_strict || pauses.iter().any(|pause| pause.name.is_empty() || pause.name == TOPICS[topic])

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use litepost_core::Seq;
+use litepost_core::{HintScope, Seq};
 use litepost_store::dead::{DeadFilter, DeadSummary};
 use litepost_store::lanes::DestinationFilter;
 use litepost_store::locate::{DeliveryState, locate};
@@ -61,7 +61,7 @@ pub(crate) fn everything(world: &mut World<'_>) -> Seen {
     let mut reader = world.reader.borrow_mut();
     let state = reader.snapshot().unwrap();
     for (number, event) in world.oracle.events.iter().enumerate() {
-        for fate in locate(&*state, &id_of(number), &routing, |_, _| ()).unwrap().destinations {
+        for fate in locate(&*state, &id_of(number), &routing, &HintScope::default(), |_, _| ()).unwrap().destinations {
             let at = (place(world.layout.slot_of(&fate.destination)), number);
             match fate.state {
                 _ if event.kind == Kind::Later && is_blocked(&fate.state) => drop(seen.scheduled.insert(at)),

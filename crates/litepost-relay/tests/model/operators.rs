@@ -200,6 +200,7 @@ pub(crate) fn free_removed_ledgers(world: &World<'_>) {
 pub(crate) fn skip_refused_replays(world: &mut World<'_>, report: &RunReport) {
     for lane in &report.lanes {
         let DrainOutcome::Unavailable { error } = &lane.drained else { continue };
+        let error = error.encode();
         if let ["event", seq, "is", "a", "replay", "that", name, ..] = error.split(' ').collect::<Vec<_>>()[..] {
             assert_eq!(world.plan.on_reject, OnReject::Hold, "stuck: {error}");
             let (seq, slot) = (Seq(seq.parse().unwrap()), world.layout.slot_of(name));

@@ -1,5 +1,7 @@
 //! Applies a user's choice of tables, columns and types to a catalog.
 
+use litepost_core::hint;
+
 use super::{Catalog, SHADOW_TABLE_REASON, SkippedTable, columns_used};
 use crate::table::{Column, Table};
 use crate::{Error, ReplicationOptions};
@@ -17,7 +19,7 @@ pub fn select(catalog: &Catalog, options: &ReplicationOptions) -> Result<Catalog
         if !catalog.contains_table(name) {
             return Err(Error::Refused {
                 message: format!("the source has no table {name:?}"),
-                hint: format!("its tables are: {}", join_names(catalog.tables.iter().map(|table| &table.name))),
+                hint: hint!("its tables are: {}", join_names(catalog.tables.iter().map(|table| &table.name))),
             });
         }
     }
@@ -35,7 +37,7 @@ pub fn select(catalog: &Catalog, options: &ReplicationOptions) -> Result<Catalog
                 ),
                 None => "write it as table.column, for a table that can be replicated".to_owned(),
             };
-            return Err(Error::Refused { message: format!("the source has no column {path:?}"), hint });
+            return Err(Error::Refused { message: format!("the source has no column {path:?}"), hint: hint.into() });
         }
     }
 
@@ -93,7 +95,7 @@ fn apply_column_options(full_table: &Table, options: &ReplicationOptions) -> Res
                 "cannot exclude {}.{}: it is part of the primary key",
                 full_table.name, full_table.columns[*column].name
             ),
-            hint: "keep the column, or leave out the whole table".to_owned(),
+            hint: "keep the column, or leave out the whole table".into(),
         });
     }
 

@@ -9,6 +9,7 @@ pub mod snapshot;
 mod state;
 mod triggers;
 
+use litepost_core::{Hint, HintScope, hint};
 use rusqlite::Connection;
 
 use crate::audit::{self, SchemaAudit};
@@ -58,18 +59,27 @@ pub struct DeclaredTable {
 
 /// The triggers that were changed, with warnings and errors.
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize)]
-pub struct CaptureReport {
+pub struct CaptureReport<Text = Hint> {
     /// The tables whose triggers were created or replaced.
     pub installed: Vec<String>,
     /// The tables that are no longer declared.
     pub removed: Vec<String>,
     /// Why events may be missing or out of order.
-    pub warnings: Vec<String>,
+    pub warnings: Vec<Text>,
     /// The parts of the declaration that cannot be carried out.
     pub errors: Vec<String>,
 }
 
 impl CaptureReport {
+    /// The report as JSON has it.
+    #[must_use]
+    pub fn render(self, scope: &HintScope) -> CaptureReport<String> {
+        let Self { installed, removed, warnings, errors } = self;
+        CaptureReport { installed, removed, warnings: warnings.iter().map(|hint| hint.render(scope)).collect(), errors }
+    }
+}
+
+impl<Text: Default + PartialEq> CaptureReport<Text> {
     /// Whether there is nothing to tell.
     #[must_use]
     pub fn is_empty(&self) -> bool {
@@ -186,10 +196,10 @@ pub fn require_finished(connection: &Connection) -> Result<(), Error> {
 
     Err(Error::Refused {
         message: format!("the cutover would lose change events: {}", unfinished_work.join("; ")),
-        hint:
+        hint: hint!(
             "wait until `litepost status` no longer reports this, or run `litepost run --until-idle`; request any snapshot that \
                its log advises, and then cut over; `litepost migrate --remove-changes` gives these events up"
-                .to_owned(),
+        ),
     })
 }
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use litepost_core::{Hint, hint};
 use rusqlite::Connection;
 
 use super::state::{self, CaptureRecord, InstalledTrigger};
@@ -250,7 +251,7 @@ impl CapturePlanInputs<'_> {
     fn warn_of_self_writing_triggers(&self, table: &Table, report: &mut CaptureReport) {
         let table_triggers = self.triggers.iter().filter(|trigger| trigger.is_on(table));
         for trigger in table_triggers.filter(|trigger| catalog::trigger_writes_to(&trigger.sql, &table.name)) {
-            report.warnings.push(format!(
+            report.warnings.push(hint!(
                 "the trigger {} writes to its own table {}; if it runs before litepost's, a row's older state is delivered last",
                 trigger.name, table.name
             ));
@@ -269,7 +270,7 @@ impl CapturePlanInputs<'_> {
         if let Some(skipped) = self.catalog.skipped.iter().find(|skipped| skipped.name.eq_ignore_ascii_case(name)) {
             report.errors.push(format!("cannot capture changes of the table {name}: {}", skipped.reason));
         } else if table.is_none() {
-            report.warnings.push(format!("there is no table {name}; its changes are captured once it exists"));
+            report.warnings.push(hint!("there is no table {name}; its changes are captured once it exists"));
         }
         table
     }
@@ -292,10 +293,9 @@ fn describe_gap(
     }
 }
 
-fn gap_warning(table: &str, cause: &str, starts_snapshot: bool) -> String {
-    let remedy =
-        if starts_snapshot { "a snapshot".to_owned() } else { format!("`litepost migrate --snapshot {table}`") };
-    format!("the table {table} {cause}; change events may be missing, and {remedy} sends its rows again")
+fn gap_warning(table: &str, cause: &str, starts_snapshot: bool) -> Hint {
+    let remedy = if starts_snapshot { hint!("a snapshot") } else { hint!("`litepost migrate --snapshot {table}`") };
+    hint!("the table {table} {cause}; change events may be missing, and {remedy} sends its rows again")
 }
 
 /// The columns to capture; `None` if an exclusion is invalid and capture has not begun. `previous_columns` are those

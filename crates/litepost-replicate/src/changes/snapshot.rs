@@ -94,7 +94,7 @@ pub fn request(connection: &mut Connection, name: &str) -> Result<(), Error> {
     let (Some(fingerprint), Some(table)) = (fingerprint, catalog.table(&table_id)) else {
         return Err(Error::Refused {
             message: format!("cannot take a snapshot of the table {name}: its changes are not captured"),
-            hint: "name a table that exists and is listed in `changes`".to_owned(),
+            hint: "name a table that exists and is listed in `changes`".into(),
         });
     };
 

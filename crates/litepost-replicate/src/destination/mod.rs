@@ -39,7 +39,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 pub use self::address::TargetAddress;
 pub use self::history::MigrationHistory;
-pub(crate) use self::notes::NOT_COMPARED_SUFFIX;
 pub use self::obstacles::Obstacle;
 pub(crate) use self::ownership::{UNCOPIED_HINT, UNCOPIED_REASON};
 pub use self::schema::ReplicaSchema;
@@ -47,6 +46,8 @@ pub use self::shared::SourceTag;
 pub use self::shared::names::KnownSource;
 pub use self::time_check::{TimeExample, TimeNotes};
 pub(crate) use self::value::NumberUnit;
+use litepost_core::Hint;
+
 use crate::table::{RowKey, SourceRow};
 use crate::{Error, TimeZones};
 
@@ -81,6 +82,8 @@ pub struct TargetPlan {
     pub statements: Vec<String>,
     /// What the user should know, such as columns that are kept.
     pub notes: Vec<String>,
+    /// Those of the notes that name a column which a comparison leaves out.
+    pub uncompared_column_notes: Vec<String>,
     /// The tables that a cutover has handed to the application, and that cannot be written.
     pub cut_over: Vec<String>,
     /// The tables in which the target has its own migration history. Writes to them are ignored, and no row differs.
@@ -282,6 +285,6 @@ pub trait ReplicaTarget: Send {
     fn cutover(&mut self, sequences: &BTreeMap<String, i64>, dry_run: bool) -> Result<CutoverReport, Error>;
 }
 
-fn refused(message: impl Into<String>, hint: impl Into<String>) -> Error {
+fn refused(message: impl Into<String>, hint: impl Into<Hint>) -> Error {
     Error::Refused { message: message.into(), hint: hint.into() }
 }

@@ -10,9 +10,6 @@ use super::ownership::{UNCOPIED_HINT, UNCOPIED_REASON};
 use super::value::TypeKind;
 use crate::table::{Column, ROWID_COLUMN};
 
-/// Ends the note about a column that a comparison leaves out.
-pub(crate) const NOT_COMPARED_SUFFIX: &str = "is generated in the target, and is not compared";
-
 /// The notes for the start of a replica.
 pub(super) fn startup_notes(layouts: &ReplicaLayout, server: &ServerProfile, schema: &ReplicaSchema) -> Vec<String> {
     let mut notes = layouts.overwrite_notes.clone();
@@ -31,6 +28,14 @@ pub(super) fn startup_notes(layouts: &ReplicaLayout, server: &ServerProfile, sch
     }
     notes.extend(lasting_notes(layouts, server, schema));
     notes
+}
+
+/// Verification skips the values that the target generates itself.
+pub(super) fn uncompared_column_notes(layout: &TableLayout) -> impl Iterator<Item = String> {
+    let columns = layout.source.columns.iter().zip(&layout.target_columns);
+    columns.filter(|(_, target_column)| !target_column.is_compared()).map(|(column, _)| {
+        format!("column {}.{} is generated in the target, and is not compared", layout.source.name, column.name)
+    })
 }
 
 /// The notes that still matter at the cutover.
@@ -65,16 +70,7 @@ pub(super) fn lasting_notes(layouts: &ReplicaLayout, server: &ServerProfile, sch
             let hint = if schema.excludes(server, table, name) { EXCLUDED_COLUMN_HINT } else { OLD_DATA_HINT };
             format!("column {table}.{name} is no longer replicated, but {hint}")
         }));
-        // Verification skips the values that the target generates itself.
-        let generated_columns = layout
-            .source
-            .columns
-            .iter()
-            .zip(&layout.target_columns)
-            .filter(|(_, target_column)| !target_column.is_compared());
-        notes.extend(
-            generated_columns.map(|(column, _)| format!("column {table}.{} {NOT_COMPARED_SUFFIX}", column.name)),
-        );
+        notes.extend(uncompared_column_notes(layout));
         add_django_notes(layout, server, schema, &mut notes);
     }
     notes

@@ -26,7 +26,7 @@ impl Obstacle {
     /// Fails with all of `obstacles`, if there are any.
     pub fn require_none(obstacles: Vec<Self>) -> Result<(), Error> {
         match <[Self; 1]>::try_from(obstacles) {
-            Ok([Self { message, hint }]) => Err(Error::Refused { message, hint }),
+            Ok([Self { message, hint }]) => Err(Error::Refused { message, hint: hint.into() }),
             Err(obstacles) if obstacles.is_empty() => Ok(()),
             Err(obstacles) => Err(Error::Obstacles(obstacles)),
         }

@@ -38,6 +38,7 @@ pub(super) fn build_target_plan(layouts: &ReplicaLayout, server: &ServerProfile,
             .iter()
             .zip(&layout.target_columns)
             .filter(|(_, target_column)| target_column.codec.holds_instants());
+        plan.uncompared_column_notes.extend(notes::uncompared_column_notes(layout));
         plan.instants.extend(instant_columns.map(|(column, _)| (layout.source.name.clone(), column.name.clone())));
     }
     plan

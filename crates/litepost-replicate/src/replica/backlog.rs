@@ -7,10 +7,10 @@ use std::path::{Path, PathBuf};
 
 use litepost::SqliteStore;
 use litepost::connection::{self, AccessMode};
-use litepost_core::{DeliveryStop, Millis, Seq};
-use litepost_store::meta;
+use litepost_core::{Millis, Seq};
+use litepost_store::clock;
 use litepost_store::operations::{AuditAttribution, Operator, RecopyRecord};
-use litepost_store::{breaker, clock};
+use litepost_store::{LaneError, meta};
 use rusqlite::{Connection, OptionalExtension as _};
 use serde::{Deserialize, Serialize};
 
@@ -122,8 +122,7 @@ impl ReplicaBacklogs {
         let Some((acked_seq, last_error)) = read_cursor(&snapshot, destination)? else { return Ok(false) };
 
         // A stopped replica keeps its log, which is the evidence that the source was restored.
-        let is_stop_reason = |message: String| DeliveryStop::read(&message).is_some();
-        let is_stopped = breaker::message(last_error.as_deref()).is_some_and(is_stop_reason);
+        let is_stopped = last_error.is_some_and(|error| LaneError::decode(&error).stop.is_some());
         // A backlog of fewer than `EVENTS_MIN` events is not worth measuring.
         if is_stopped
             || log::head(&snapshot)? - acked_seq < Self::EVENTS_MIN

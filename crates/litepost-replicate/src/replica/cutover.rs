@@ -8,6 +8,7 @@ use std::ops::ControlFlow;
 
 use litepost::connection::{self, AccessMode};
 use litepost::failpoint::{self, Failpoint};
+use litepost_core::HintScope;
 use rusqlite::Connection;
 
 use super::log::LogReadOutcome;
@@ -49,7 +50,7 @@ impl Replication {
         if self.shared_source.is_some() {
             return Err(Error::Refused {
                 message: "tables that many sources share cannot be cut over".to_owned(),
-                hint: "to move one file, replicate it to a database of its own, without a source column".to_owned(),
+                hint: "to move one file, replicate it to a database of its own, without a source column".into(),
             });
         }
 
@@ -58,7 +59,7 @@ impl Replication {
         if rows == TargetRows::Keep && !is_repeat {
             return Err(Error::Refused {
                 message: "--keep-target finishes an interrupted cutover, and none has begun".to_owned(),
-                hint: "run the cutover without that option".to_owned(),
+                hint: "run the cutover without that option".into(),
             });
         }
 
@@ -116,7 +117,9 @@ impl Replication {
         }
         if self.target.kind() == "postgres" {
             match target.require_sequences(&shape.schema.sequences(source)?) {
-                Err(Error::Refused { message, hint }) => obstacles.push(Obstacle { message, hint }),
+                Err(Error::Refused { message, hint }) => {
+                    obstacles.push(Obstacle::new(message, hint.render(&HintScope::default())))
+                }
                 result => result?,
             }
         }
@@ -159,7 +162,7 @@ impl Replication {
         match outdated_table {
             Some(table) if was_interrupted && rows == TargetRows::RequireEqual => Err(Error::Refused {
                 message: format!("table {} must be copied again, as after a migration or VACUUM", table.name()),
-                hint: verify::FENCED_DIFFERENCE_HINT.to_owned(),
+                hint: verify::FENCED_DIFFERENCE_HINT.into(),
             }),
             _ => Ok(()),
         }
@@ -270,7 +273,7 @@ impl Replication {
     fn require_unchanged(&self, source: &Connection, state: &ReplicaState, hint: &str) -> Result<(), Error> {
         if self.has_changed_since(source, state)? {
             let message = "the source is still being written to".to_owned();
-            return Err(Error::Refused { message, hint: hint.to_owned() });
+            return Err(Error::Refused { message, hint: hint.into() });
         }
         Ok(())
     }

@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 
 use litepost_core::UnavailableKind::{Connect, Timeout};
+use litepost_core::hint;
 use litepost_store::meta;
 use rusqlite::Connection;
 
@@ -52,8 +53,8 @@ pub(super) fn with_read_only_source<T>(
     Err(Error::Refused {
         message: format!("{error}; the source's tables stay read-only"),
         hint: match &error {
-            Error::Refused { hint, .. } => format!("{hint}; or return to SQLite with --remove"),
-            _ => "correct that and run the cutover again, or return to SQLite with --remove".to_owned(),
+            Error::Refused { hint, .. } => hint!("{hint}; or return to SQLite with --remove"),
+            _ => "correct that and run the cutover again, or return to SQLite with --remove".into(),
         },
     })
 }

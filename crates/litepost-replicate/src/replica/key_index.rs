@@ -6,6 +6,7 @@
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 
 use litepost::connection;
+use litepost_core::hint;
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, ErrorCode};
 
@@ -53,7 +54,7 @@ pub(super) fn require_intact(replication: &Replication, source: &Connection, was
             "the source has a damaged index, which can hide rows, on the key of these tables: {}",
             damaged_tables.join(", ")
         ),
-        hint: format!("back up the file, and run `{}` in it; {last_step}", statements.join(" ")),
+        hint: hint!("back up the file, and run `{}` in it; {last_step}", statements.join(" ")),
     })
 }
 

@@ -40,7 +40,7 @@ use std::sync::atomic::{self, AtomicBool, AtomicU32};
 
 use litepost::connection::{self, AccessMode};
 use litepost::schema::{self, SchemaState};
-use litepost_core::{HeaderFilter, Ordering, TopicFilter};
+use litepost_core::{HeaderFilter, Ordering, TopicFilter, hint};
 use litepost_engine::DestinationConfig;
 use litepost_engine::sink::SinkFactory;
 use litepost_store::lanes::StartPosition;
@@ -390,7 +390,7 @@ impl Replication {
         {
             return Err(Error::Refused {
                 message: format!("the table {} still differs after the repair", table.name),
-                hint: "see --verify; a trigger or another writer in the target may change the rows".to_owned(),
+                hint: "see --verify; a trigger or another writer in the target may change the rows".into(),
             });
         }
         Ok(comparison)
@@ -435,7 +435,7 @@ impl Replication {
         let Some(stored_options) = settings::replica_options(&source, &self.destination)? else {
             return Err(Error::Refused {
                 message: format!("{} has no replica in this target", self.database.display()),
-                hint: "run `litepost replicate` without this option first".to_owned(),
+                hint: hint!("run `litepost replicate` without this option first"),
             });
         };
 
@@ -450,7 +450,7 @@ impl Replication {
         };
         Err(Error::Refused {
             message: format!("the replica was started with other {differing_options}"),
-            hint: "give the same ones, or replicate with the new ones first".to_owned(),
+            hint: "give the same ones, or replicate with the new ones first".into(),
         })
     }
 
@@ -483,7 +483,7 @@ impl Replication {
         {
             return Err(Error::Refused {
                 message: format!("cannot replicate the table {}: {}", table.name, table.reason),
-                hint: format!("leave it out with --exclude {}, or rebuild it with a rowid", table.name),
+                hint: hint!("leave it out with --exclude {}, or rebuild it with a rowid", table.name),
             });
         }
         Ok(TableSelection { tables: selection.tables, skipped: selection.skipped })

@@ -81,7 +81,7 @@ pub(super) fn require_all_tables_copied(replication: &Replication, source: &Conn
     match target.uncopied_tables().first() {
         Some(name) => Err(Error::Refused {
             message: format!("table {name} is not copied, because {UNCOPIED_REASON}"),
-            hint: UNCOPIED_HINT.to_owned(),
+            hint: UNCOPIED_HINT.into(),
         }),
         None => Ok(()),
     }

@@ -100,7 +100,7 @@ impl ReplicaSummary {
         let summary =
             format!("the cutover of {database} is unfinished, so the target is not ready for the application");
         let next_step = "unless the cutover is still running, repeat the same command, with --cutover";
-        HealthFinding::warning("cutover_unfinished", summary, next_step.to_owned())
+        HealthFinding::warning("cutover_unfinished", summary, next_step.into())
     }
 }
 

@@ -7,13 +7,12 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use litepost_core::{Millis, Outcome, StopReason, Unavailable, UnavailableKind};
+use litepost_core::{Millis, Outcome, StopReason, Unavailable, UnavailableKind, hint};
 use litepost_engine::inspect::InspectionFinding;
 use litepost_engine::log_scope::in_current_span;
 use litepost_engine::sink::SinkCapabilities;
 use litepost_engine::sink::{Batch, Sink, SinkContext, SinkFactory};
 use litepost_store::clock;
-use litepost_store::text::quoted;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -207,11 +206,11 @@ impl ReplicaWorker {
     fn record_failure(&self, error: Error, elapsed_ms: i64) -> Unavailable {
         // The source was restored to an older state than the target has. With many sources, the hint names the file.
         if matches!(error, Error::Restored) && self.replication.shared_source.is_some() {
-            let file = quoted(&self.replication.database.display().to_string());
-            let remedy = format!(
+            let file = self.replication.database.display();
+            let remedy = hint!(
                 "put the newer file back, or run `litepost adopt --in-place --database {file}` to replace the source's rows with this file's"
             );
-            return Unavailable::stopped(StopReason::OutboxBehind, &error.to_string(), &remedy).unsent();
+            return Unavailable::stopped(StopReason::OutboxBehind, &error.to_string(), remedy).unsent();
         }
 
         let is_source_fault = !matches!(error, Error::Target(_));
@@ -296,13 +295,11 @@ fn thread_ended_error() -> Unavailable {
 /// Converts an error for the pipeline. It is always marked `unsent`: the ledger knows what arrived, so the pipeline
 /// need not find out.
 fn to_unavailable(error: Error) -> Unavailable {
-    let message = match error.hint() {
-        "" => error.to_string(),
-        hint => format!("{error} ({hint})"),
-    };
+    let hint = error.hint();
     match error {
         Error::Target(outage) => outage.unsent(),
-        Error::Restored => Unavailable::stopped(StopReason::OutboxBehind, &error.to_string(), error.hint()).unsent(),
-        _ => Unavailable::new(UnavailableKind::Denied, message).unsent(),
+        Error::Restored => Unavailable::stopped(StopReason::OutboxBehind, &error.to_string(), hint).unsent(),
+        _ if hint.is_empty() => Unavailable::new(UnavailableKind::Denied, error.to_string()).unsent(),
+        _ => Unavailable::new(UnavailableKind::Denied, error.to_string()).with_hint(hint!(" ({hint})")).unsent(),
     }
 }

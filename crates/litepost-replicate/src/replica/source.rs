@@ -9,6 +9,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use litepost::connection::{self, AccessMode};
+use litepost_core::hint;
 use litepost_store::meta;
 use rusqlite::Connection;
 use tokio_util::sync::CancellationToken;
@@ -255,7 +256,7 @@ fn last_copied_key(progress: &CopyProgress) -> Result<Option<RowKey>, Error> {
     let CopyProgress::UpTo(encoded_key) = progress else { return Ok(None) };
     key::decode(encoded_key).map(Some).ok_or_else(|| Error::Refused {
         message: "the copy position in the target's ledger is damaged".to_owned(),
-        hint: "run `litepost replicate` with --repair".to_owned(),
+        hint: hint!("run `litepost replicate` with --repair"),
     })
 }
 
@@ -429,7 +430,7 @@ impl SourceDatabase {
                     "the replica {} was removed, or started elsewhere with other options",
                     self.replication.destination
                 ),
-                hint: "stop this process, or start it again".to_owned(),
+                hint: "stop this process, or start it again".into(),
             });
         };
 

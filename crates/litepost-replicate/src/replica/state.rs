@@ -179,7 +179,7 @@ impl ReplicaState {
             if previous_columns.is_none() && !path.contains('.') {
                 return Err(Error::Refused {
                     message: format!("the excluded table {path} is gone, and {table} may be its new name"),
-                    hint: "exclude the table under its new name, or remove the exclusion (on the command line, with --new-selection)".to_owned(),
+                    hint: "exclude the table under its new name, or remove the exclusion (on the command line, with --new-selection)".into(),
                 });
             }
 
@@ -194,7 +194,7 @@ impl ReplicaState {
             if let Some(column) = columns.iter().find(may_be_renamed) {
                 return Err(Error::Refused {
                     message: format!("the excluded column {path} is gone, and {table}.{column} may be its new name"),
-                    hint: "exclude the column under its new name, or remove the exclusion (on the command line, with --new-selection)".to_owned(),
+                    hint: "exclude the column under its new name, or remove the exclusion (on the command line, with --new-selection)".into(),
                 });
             }
         }

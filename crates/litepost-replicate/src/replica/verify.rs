@@ -5,6 +5,7 @@
 
 use std::ops::ControlFlow;
 
+use litepost_core::hint;
 use litepost_store::meta;
 use rusqlite::Connection;
 use serde::Serialize;
@@ -17,7 +18,7 @@ use super::state::ReplicaState;
 use super::{Replication, capture, fence, key, key_index, lease, log, settings};
 use crate::Error;
 use crate::catalog::SkippedTable;
-use crate::destination::{NOT_COMPARED_SUFFIX, ReplicaTarget, RowDifference, UNCOPIED_HINT, UNCOPIED_REASON};
+use crate::destination::{ReplicaTarget, RowDifference, UNCOPIED_HINT, UNCOPIED_REASON};
 use crate::table::{RowIdentity, RowKey};
 
 /// What to do about differences behind the fence of an earlier cutover, which may be the application's writes.
@@ -166,7 +167,7 @@ pub(super) fn require_equal(replication: &Replication, source: &Connection, is_r
     };
     Err(Error::Refused {
         message: format!("the target differs from the source in these tables: {}", names.join(", ")),
-        hint: format!("see the rows with --verify; {remedy}"),
+        hint: hint!("see the rows with --verify; {remedy}"),
     })
 }
 
@@ -178,7 +179,7 @@ pub(super) fn schedule_repair(replication: &Replication, source: &Connection) ->
         return Err(Error::Refused {
             message: "the application owns the target's tables since the cutover, and a repair would undo its writes"
                 .to_owned(),
-            hint: "correct the rows in the target by hand".to_owned(),
+            hint: "correct the rows in the target by hand".into(),
         });
     }
 
@@ -219,9 +220,7 @@ impl<'a> ReplicaVerifier<'a> {
         // The samples decide whether a number with two readings is accepted.
         target.check_times(source, &std::collections::BTreeSet::new())?;
         // Report what is not compared. A cutover, which has the narrower scope, has that among its own notes.
-        for note in
-            plan.notes.iter().filter(|note| scope == ComparisonScope::All && note.ends_with(NOT_COMPARED_SUFFIX))
-        {
+        for note in plan.uncompared_column_notes.iter().filter(|_| scope == ComparisonScope::All) {
             replication.note(note);
         }
         let mut state = ReplicaState::from_ledger(target.position()?.as_ref());
@@ -274,7 +273,7 @@ impl<'a> ReplicaVerifier<'a> {
         if !comparison.is_equal() && capture::schema_version(source)? != initial_schema_version {
             return Err(Error::Refused {
                 message: "the source's schema changed during the comparison".to_owned(),
-                hint: "compare again".to_owned(),
+                hint: "compare again".into(),
             });
         }
         Ok((comparison, verifier))

@@ -6,7 +6,7 @@ mod displacement;
 use litepost::lanes::LaneStore;
 use litepost::limits::{self, ByteLimit};
 use litepost::log::LogReader;
-use litepost_core::{Event, Millis, Seq};
+use litepost_core::{Event, HintScope, Millis, Seq};
 use litepost_replicate::changes::{self, CaptureDeclaration, DeclaredTable, SchemaFollower};
 use litepost_store::lanes::{RetentionPolicy, StartPosition};
 use rusqlite::Connection;
@@ -350,7 +350,8 @@ fn a_trigger_that_updates_its_own_table_is_named_and_runs_last() {
     );
     let warnings = changes::apply(&mut shop.app, &declaration(&[])).unwrap().warnings;
     assert!(
-        warnings.len() == 2 && warnings[0].starts_with("the trigger touch writes to its own table t"),
+        warnings.len() == 2
+            && warnings[0].render(&HintScope::default()).starts_with("the trigger touch writes to its own table t"),
         "{warnings:?}"
     );
     let (first, last) = (json!({"id": 1, "stamp": null}), json!({"id": 1, "stamp": 9}));

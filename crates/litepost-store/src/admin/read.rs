@@ -153,7 +153,7 @@ impl TryFrom<BlockedKey> for BlockedGroupInLane {
             state: BlockedState::parse(&key.state).ok_or_else(|| bad_column_error("state"))?,
             attempts: key.attempts.try_into().map_err(|_| bad_column_error("attempts"))?,
             error_code: key.error_code,
-            error: key.error,
+            error: key.error.as_deref().map(crate::stored_error::decode_event_error),
             blocked_at: key.blocked_at,
             next_attempt: key.next_attempt,
         };

@@ -179,9 +179,7 @@ fn new_group(row: &DeadError<'_>) -> DeadGroup {
 
 /// A stored error without its traceback.
 fn strip_traceback(error: &[u8]) -> &[u8] {
-    let Ok(text) = std::str::from_utf8(error) else { return error };
-    let (message, _traceback) = litepost_core::split_traceback(text);
-    message.as_bytes()
+    std::str::from_utf8(error).map_or(error, |text| crate::stored_error::event_message(text).as_bytes())
 }
 
 /// Reads a dead letter's error as a group of one, with the signature that all rows with the same error share.
@@ -196,9 +194,11 @@ fn read_error_and_signature(snapshot: &dyn Snapshot, dead_id: i64) -> Result<(De
         ControlFlow::Break(())
     })?;
 
-    group.map(|group| (group, signature)).ok_or_else(|| StoreError::Refused {
-        message: format!("there is no dead letter {dead_id}"),
-        way_out: "list the dead letters again; it may have been purged",
+    group.map(|group| (group, signature)).ok_or_else(|| {
+        StoreError::refused(
+            format!("there is no dead letter {dead_id}"),
+            "list the dead letters again; it may have been purged",
+        )
     })
 }
 

@@ -1,9 +1,10 @@
 //! What the lists of blocked keys and dead letters show of an event, so that it can be recognised.
 
-use litepost_core::{Seq, split_attempt_limit};
+use litepost_core::Seq;
 
 use super::WaitingEvent;
 use crate::dead::DeadSummary;
+use crate::stored_error::decode_event_error;
 use crate::{Snapshot, StoreError, StoredValue, search, text};
 
 /// Characters of a payload that a list shows.
@@ -39,7 +40,8 @@ impl EventPreview {
         let payload_start =
             letter_and_size.map_or_default(|(letter, total_bytes)| preview_payload(&letter.payload, total_bytes));
 
-        let own_max_attempts = snapshot.whole_error(row.dead_id)?.and_then(|error| split_attempt_limit(&error).1);
+        let own_max_attempts =
+            snapshot.whole_error(row.dead_id)?.and_then(|error| decode_event_error(&error).max_attempts).map(u32::from);
         let attempt_limit = match own_max_attempts {
             None if row.reason == "max_attempts" => Some(row.attempts),
             _ => own_max_attempts.or(max_attempts).map(i64::from),

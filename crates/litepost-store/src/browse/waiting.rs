@@ -197,11 +197,8 @@ fn read_waiting_event(snapshot: &dyn Snapshot, group: BlockedKey) -> Result<Wait
     let group_name_if = |kind: &str| (group.kind == kind).then(|| group.name.clone());
     let is_held = group.state == "held";
     let is_paused = is_held && group.error_code.as_deref() == Some("paused");
-    let traceback = group.error.as_deref().and_then(|error| {
-        let (_message, traceback) = litepost_core::split_traceback(error);
-        traceback
-    });
-    let own_max_attempts = group.error.as_deref().and_then(|error| litepost_core::split_attempt_limit(error).1);
+    let error = group.error.as_deref().map(crate::stored_error::decode_event_error);
+    let own_max_attempts = error.as_ref().and_then(|error| error.max_attempts).map(u32::from);
 
     Ok(WaitingEvent {
         destination: group.destination,
@@ -220,8 +217,8 @@ fn read_waiting_event(snapshot: &dyn Snapshot, group: BlockedKey) -> Result<Wait
         state: if is_paused { "paused".into() } else { group.state },
         attempts: group.attempts,
         error_code: group.error_code,
-        traceback: traceback.map(str::to_owned),
-        error: crate::dead::without_traceback(group.error),
+        traceback: error.as_ref().and_then(|error| error.traceback.clone()),
+        error: error.map(|error| error.message),
         since: group.blocked_at,
         next_attempt: (!is_held).then_some(group.next_attempt),
     })

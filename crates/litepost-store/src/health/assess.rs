@@ -3,16 +3,16 @@
 use std::cell::RefCell;
 use std::collections::HashMap;
 
-use litepost_core::{DeliveryStop, Millis, StopReason, Unavailable};
+use litepost_core::{Hint, Millis, StopReason, Unavailable, hint};
 
 use super::{DISK_FULL_BELOW, HealthProblem, ReachedLimit};
-use crate::breaker::{BreakerState, split_next_attempt};
+use crate::breaker::BreakerState;
 use crate::lanes::{HandoverRequest, HolderInfo, describe_holder, holder_is_gone};
 use crate::operations::PauseRecord;
 use crate::relays::{RelayRegistration, registered};
 use crate::snapshot::{BlockedTotals, Cursor};
 use crate::status::DestinationStatus;
-use crate::{Snapshot, StoreError};
+use crate::{LaneError, Snapshot, StoreError};
 
 /// A relay that cannot use a lane releases it, and takes it again within this time.
 const LANE_RETAKE_MS: i64 = 10_000;
@@ -161,12 +161,7 @@ impl HealthAssessor<'_> {
 
 /// Reports the latest next attempt that the lanes have stored with their errors, if it is in the future.
 fn find_longest_backoff(lanes: &[Cursor], now: Millis) -> Option<HealthProblem> {
-    let next_attempts = lanes.iter().filter_map(|lane| {
-        let (_message, next_attempt) = split_next_attempt(lane.state_error.as_deref()?);
-        next_attempt
-    });
-
-    let retry_at = next_attempts.max()?;
+    let retry_at = lanes.iter().filter_map(|lane| lane.error()?.next_attempt).max()?;
     (retry_at > now).then(|| HealthProblem::Waiting { until: retry_at, left_ms: retry_at.since(now) })
 }
 
@@ -184,7 +179,7 @@ pub(crate) fn find_problems(
     let error = status.error.clone().unwrap_or_default();
     let breaker_state = BreakerState::of(&status.state);
     let is_outage = matches!(breaker_state, BreakerState::Open | BreakerState::HalfOpen);
-    let is_stopped = breaker_state == BreakerState::Stalled || (is_outage && DeliveryStop::read(&error).is_some());
+    let is_stopped = breaker_state == BreakerState::Stalled || (is_outage && error.stop.is_some());
 
     let pauses = evidence.pauses.iter().filter(|pause| pause.destination == status.destination);
     let pauses: Vec<PauseRecord> = pauses.cloned().collect();
@@ -201,10 +196,10 @@ pub(crate) fn find_problems(
         problems.push(HealthProblem::Stopped { error });
     } else if has_lost_data {
         // A later error has replaced the message of the stop.
-        let outage_suffix = if is_outage { format!(", and is now unavailable: {error}") } else { String::new() };
-        let remedy = "Let a relay reach the destination; `litepost status` then shows how to recover";
-        let cause = format!("the destination has lost data{outage_suffix}");
-        let error = Unavailable::stopped(StopReason::DestinationBehind, &cause, remedy).message;
+        let outage = if is_outage { hint!(", and is now unavailable: {}", error.describe()) } else { Hint::default() };
+        let remedy = hint!("Let a relay reach the destination; `litepost status` then shows how to recover");
+        let stop = LaneError::from(Unavailable::stopped(StopReason::DestinationBehind, "", remedy));
+        let error = LaneError { cause: hint!("the destination has lost data{outage}"), ..stop };
         problems.push(HealthProblem::Stopped { error });
     } else if !is_paused {
         if evidence.free_disk_bytes.is_some_and(|free_bytes| free_bytes < DISK_FULL_BELOW) {

@@ -6,7 +6,7 @@
 use std::ops::ControlFlow;
 
 use litepost_core::pipeline::DeliveryCounters;
-use litepost_core::{Seq, SeqRanges};
+use litepost_core::{Seq, SeqRanges, hint};
 use serde::Serialize;
 use serde_json::{Value as Json, json};
 
@@ -17,7 +17,6 @@ use super::{Operator, refused};
 use crate::StoreError;
 use crate::admin::{AdminTx, KeyFilter};
 use crate::dead::DeadFilter;
-use crate::remedy::Remedy;
 use crate::routing::{self, FinalLaneState, UnsettledLedgerRows, blocked_events, settled_in_lane};
 use crate::snapshot::{Cursor, Snapshot};
 
@@ -173,7 +172,10 @@ fn require_letters_resolved(snapshot: &dyn Snapshot, destination: &str) -> Resul
         0 => Ok(()),
         count => Err(refused(
             format!("{destination} has {count} unresolved dead letters"),
-            Remedy::ResolveDeadLetters.hint(),
+            hint!(
+                "save them with `litepost dead export --destination {destination}`, then run `litepost dead discard --all \
+                 --destination {destination}`"
+            ),
         )),
     }
 }
@@ -197,8 +199,10 @@ fn require_no_pending_replays(
         if pending_events.contains(snapshot, &replay)? && !snapshot.is_skipped(destination, replay.seq)? {
             return Err(refused(
                 format!("event {} is a replayed dead letter that {destination} has not received", replay.seq),
-                "configure the destination again, with other topics or tables, until it has delivered its replays; or mark them \
-                 with `litepost skip`, after which `forget` deletes them without a dead letter",
+                hint!(
+                    "configure the destination again, with other topics or tables, until it has delivered its replays; or mark them \
+                 with `litepost skip`, after which `forget` deletes them without a dead letter"
+                ),
             ));
         }
     }

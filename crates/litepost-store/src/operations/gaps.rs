@@ -2,7 +2,7 @@
 //!
 //! Invariant: the log is scanned without the write lock. That is safe because a missing position is never filled.
 
-use litepost_core::Seq;
+use litepost_core::{Seq, hint};
 use serde_json::json;
 
 use super::cursors::{head, settled_up_to};
@@ -37,7 +37,7 @@ impl Operator {
             if gaps.is_empty() {
                 return Err(refused(
                     format!("{destination} is not stalled at a gap in the log"),
-                    "run `litepost status` to see the destination's state",
+                    hint!("run `litepost status` to see the destination's state"),
                 ));
             }
 

@@ -22,7 +22,7 @@ mod selection;
 
 use std::collections::HashSet;
 
-use litepost_core::{OrderingGroup, OrderingGroupKind};
+use litepost_core::{OrderingGroup, OrderingGroupKind, hint};
 use serde::Serialize;
 use serde_json::json;
 
@@ -270,14 +270,25 @@ fn count_left_unresolved(
     Ok(unresolved_count.saturating_sub(selected_count))
 }
 
+/// Refuses a replay in order that would still work out of order.
+fn out_of_order_only(destination: &str, message: String) -> StoreError {
+    let hint = hint!(
+        "replay with --out-of-order instead of --in-order; if the replay then waits, release the held events with \
+         `litepost resume {destination} --key KEY` (or `--topic TOPIC`)"
+    );
+    refused(message, hint)
+}
+
 /// Refuses a request that selects nothing, with the reason.
 fn refuse_empty_selection<T>(snapshot: &dyn Snapshot, request: InOrderReplayRequest<'_>) -> Result<T, StoreError> {
     let InOrderReplayRequest { destination, scope, .. } = request;
     if *scope == OperationScope::Destination {
         return Err(refused(
             format!("{destination} has no held key or topic that this replay can release"),
-            "give --key or --topic for one that is paused or in doubt, and omit --in-order for dead letters that hold \
-             nothing; `litepost blocked` lists the held ones",
+            hint!(
+                "give --key or --topic for one that is paused or in doubt, and omit --in-order for dead letters that hold \
+             nothing; `litepost blocked` lists the held ones"
+            ),
         ));
     }
 
@@ -287,15 +298,15 @@ fn refuse_empty_selection<T>(snapshot: &dyn Snapshot, request: InOrderReplayRequ
             format!(
                 "the open dead letters of {destination} with the topic {topic} are not selected, or hold nothing that this replay can release"
             ),
-            "find their IDs and keys with `litepost dead list`; give --key for one key, or omit --in-order",
+            hint!("find their IDs and keys with `litepost dead list`; give --key for one key, or omit --in-order"),
         ));
     }
 
     let message = format!("{destination} has no dead letter with the {} {} to replay", scope.kind(), scope.name());
     let hint = if has_open_letters {
-        "the open ones are not selected; find their IDs and keys with `litepost dead list`"
+        hint!("the open ones are not selected; find their IDs and keys with `litepost dead list`")
     } else {
-        "run `litepost dead list` to see the dead letters"
+        hint!("run `litepost dead list` to see the dead letters")
     };
     Err(refused(message, hint))
 }
@@ -352,7 +363,7 @@ fn replay_chunk(
                     fallback_filter: None,
                 };
                 requeue::requeue_group(tx, request, pending_group, &letters, &mut appender, &mut budget)?
-                    .ok_or_else(|| requeue::too_large_error(&held_group))?
+                    .ok_or_else(|| requeue::too_large_error(request.destination, &held_group))?
             }
         };
 
@@ -415,6 +426,6 @@ fn require_well_formed(snapshot: &dyn Snapshot, replay: &ReplayedDeadLetter) -> 
 fn malformed_letter_error(dead_id: i64, defect: &str) -> StoreError {
     refused(
         format!("dead letter {dead_id} is malformed and would not be delivered: {defect}"),
-        "correct it with `litepost dead edit ID --in-order`, or give it up with `litepost dead discard ID`",
+        hint!("correct it with `litepost dead edit ID --in-order`, or give it up with `litepost dead discard ID`"),
     )
 }

@@ -7,7 +7,7 @@ mod old;
 mod plan;
 
 use litepost_core::pipeline::BlockedState;
-use litepost_core::{Event, LaneAssignment, Ordering, OrderingGroupKind, Seq};
+use litepost_core::{Event, LaneAssignment, Ordering, OrderingGroupKind, Seq, hint};
 use serde::Serialize;
 use serde_json::{Value as Json, json};
 
@@ -80,7 +80,7 @@ impl Operator {
         }
 
         let result = self.change_in_chunks(destination, &new_assignment);
-        if matches!(result, Err(StoreError::Refused { .. })) && !(self.is_cancelled)() {
+        if matches!(result, Err(StoreError::Refused { .. } | StoreError::Postponed { .. })) && !(self.is_cancelled)() {
             // Changing back to the stored assignment undoes the partial work, and ends the pause.
             let stored_assignment = self.read(|snapshot| snapshot.split(destination))?;
             self.change_in_chunks(destination, &stored_assignment)?;
@@ -209,12 +209,6 @@ pub(super) fn require_unblocked(
         && old_assignment.priority == new_assignment.priority
         && !cursors::read_lanes(snapshot, Some(destination))?.iter().any(|lane| lane.ledger);
     let is_independent = |event: Event| event.deliver_after.is_some() || (allows_keyless && event.key.is_none());
-    let hint = if postponement::may_postpone(old_assignment, new_assignment) {
-        postponement::NEXT_STEP
-    } else {
-        "revert `ordering` and `priority` until a relay has delivered or skipped those events (see `litepost status`)"
-    };
-
     let no_limit = u32::MAX;
     let mut blocked_groups = Vec::new();
     for state in [BlockedState::Backoff, BlockedState::Held, BlockedState::Releasing] {
@@ -227,11 +221,17 @@ pub(super) fn require_unblocked(
             && (row.waiting == 0 || snapshot.envelope(row.first)?.is_some_and(is_independent));
         if !is_harmless {
             let group = format!("{} {}", group.kind.as_str(), group.name);
+            let message = format!(
+                "cannot reassign lanes: events of {destination} are blocked by a failed or paused event ({group})"
+            );
+            if postponement::may_postpone(old_assignment, new_assignment) {
+                return Err(StoreError::Postponed { message });
+            }
             return Err(refused(
-                format!(
-                    "cannot reassign lanes: events of {destination} are blocked by a failed or paused event ({group})"
+                message,
+                hint!(
+                    "revert `ordering` and `priority` until a relay has delivered or skipped those events (see `litepost status`)"
                 ),
-                hint,
             ));
         }
     }

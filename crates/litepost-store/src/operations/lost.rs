@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 
 use litepost_core::pipeline::{BlockedState, LaneState};
-use litepost_core::{FormerLaneWatermarks, LaneAssignment, OrderingGroup, Seq, SeqRanges, StopReason};
+use litepost_core::{FormerLaneWatermarks, LaneAssignment, OrderingGroup, Seq, SeqRanges, StopReason, hint};
 use serde::Serialize;
 use serde_json::json;
 
@@ -163,7 +163,7 @@ impl Operator {
             if confirmed_seq == Seq::ZERO && !has_foreign_ledger {
                 return Err(refused(
                     format!("{destination} has not confirmed any events, so it cannot have lost any"),
-                    "run `litepost status` to see why the destination is stalled",
+                    hint!("run `litepost status` to see why the destination is stalled"),
                 ));
             }
 
@@ -335,7 +335,7 @@ fn plan_recovery(
     if lane_losses.is_empty() && !out_of_order.is_behind {
         return Err(refused(
             format!("no data loss was detected at {destination}"),
-            "run `litepost status` to see why the destination is stalled",
+            hint!("run `litepost status` to see why the destination is stalled"),
         ));
     }
     if start.is_none() && out_of_order.has_unknown_loss {

@@ -2,7 +2,7 @@
 //!
 //! Invariant: the database decides whether it has room. A dry run therefore appends, and rolls back.
 
-use litepost_core::{Millis, Seq};
+use litepost_core::{Millis, Seq, hint};
 use serde::Serialize;
 use serde_json::json;
 
@@ -34,7 +34,7 @@ pub struct RecurringOccurrence {
 impl RecurringOccurrence {
     /// Fails on a copy of an outbox, where no occurrence may be enqueued.
     pub fn require_original(tx: &dyn AdminTx) -> Result<(), StoreError> {
-        if tx.is_copy() { Err(refused("the outbox is a copy", "see `litepost adopt`")) } else { Ok(()) }
+        if tx.is_copy() { Err(refused("the outbox is a copy", hint!("see `litepost adopt`"))) } else { Ok(()) }
     }
 
     /// Appends this occurrence to the log, and returns its position. Fails if the outbox is full.

@@ -2,7 +2,7 @@
 //!
 //! Invariant: it checks what the relay checks when it acquires a lane.
 
-use litepost_core::LaneAssignment;
+use litepost_core::{LaneAssignment, hint};
 
 use super::gaps::log_needed_after;
 use super::lanes::require_unblocked;
@@ -11,7 +11,6 @@ use super::postponement::interim_assignment;
 use super::{OperationScope, head, refused};
 use crate::StoreError;
 use crate::lanes::StartPosition;
-use crate::remedy::Remedy;
 use crate::snapshot::Snapshot;
 
 /// A prediction of whether and how a relay would deliver to a destination.
@@ -65,7 +64,7 @@ pub fn outlook(
                 format!(
                     "{destination} has settled event {max_acked}, but the log ends at {head}: the database was restored"
                 ),
-                "put the original database back, or run `litepost adopt` or `litepost fast-forward`",
+                hint!("put the original database back, or run `litepost adopt` or `litepost fast-forward`"),
             ));
         }
         if stored_assignment.ordering != assignment.ordering || stored_assignment.priority != assignment.priority {
@@ -82,13 +81,13 @@ pub fn outlook(
         if let Some((gap_start, gap_end)) = gaps.first() {
             obstacles.push(refused(
                 format!("{destination} stops at a gap in the log: events {gap_start} to {gap_end} are missing"),
-                Remedy::AcceptGap.hint(),
+                hint!("restore the events, or accept their loss with `litepost skip {destination} --hole`"),
             ));
         }
     }
 
     if find_pause(snapshot, destination, &OperationScope::Destination)?.is_some() {
-        obstacles.push(refused(format!("{destination} is paused"), Remedy::Resume.hint()));
+        obstacles.push(refused(format!("{destination} is paused"), hint!("run `litepost resume {destination}`")));
     }
     Ok(RoutingForecast { obstacles, generation, is_change_postponed: interim_assignment.is_some() })
 }

@@ -3,6 +3,7 @@
 //! No relay can acquire a lane of a paused destination; a paused topic or key is blocked as if behind a failed event.
 //! Invariant: a pause lasts until an operator resumes it, across restarts.
 
+use litepost_core::hint;
 use litepost_core::pipeline::{BlockedState, OperatorDecisions};
 use serde::Serialize;
 use serde_json::{Value as Json, json};
@@ -95,8 +96,11 @@ impl Operator {
             let unfinished_skip = unfinished_skips(&*tx, destination, scope)?.into_iter().next();
             if let Some(pause) = unfinished_skip.or_else(|| pause.clone().filter(PauseRecord::is_unfinished_command)) {
                 return Err(refused(
-                    format!("{destination} is paused by an unfinished command; {}", pause.finishing_step()),
-                    "to keep its partial result instead, pause the destination yourself and then resume it",
+                    format!("{destination} is paused by an unfinished command"),
+                    hint!(
+                        "{}; to keep its partial result instead, pause the destination yourself and then resume it",
+                        pause.finishing_step()
+                    ),
                 ));
             }
 
@@ -152,7 +156,7 @@ impl Operator {
 pub fn nothing_to_resume(destination: &str) -> StoreError {
     refused(
         format!("no matching pause or hold at {destination}"),
-        "run `litepost status` to list the pauses, then pass the same --topic or --key",
+        hint!("run `litepost status` to list the pauses, then pass the same --topic or --key"),
     )
 }
 

@@ -1,6 +1,6 @@
 //! Decides whether blocked events postpone a change of `ordering` or `priority`, instead of stopping the destination.
 
-use litepost_core::{LaneAssignment, Ordering};
+use litepost_core::{Hint, LaneAssignment, Ordering, hint};
 
 use super::lanes::{is_lane_change_unfinished, require_unblocked};
 use crate::{Snapshot, StoreError};
@@ -9,7 +9,10 @@ use crate::{Snapshot, StoreError};
 pub const SUMMARY: &str =
     "the old order still applies, because blocked events postpone the change of ordering or priority";
 /// The action that ends the postponement.
-pub const NEXT_STEP: &str = "repair or skip the events that `litepost blocked` lists";
+#[must_use]
+pub fn next_step() -> Hint {
+    hint!("repair or skip the events that `litepost blocked` lists")
+}
 
 /// Returns the stored lane assignment, if blocked events postpone the change to `new_assignment`. A relay delivers
 /// under the stored one meanwhile.
@@ -34,15 +37,9 @@ pub fn interim_assignment(
     }
 
     match require_unblocked(snapshot, destination, &stored_assignment, new_assignment) {
-        Err(error) if is_postponement(&error) => Ok(Some(stored_assignment)),
+        Err(StoreError::Postponed { .. }) => Ok(Some(stored_assignment)),
         result => result.map(|()| None),
     }
-}
-
-/// Whether `error` refuses a change of lanes that a relay postpones. See [`interim_assignment`].
-#[must_use]
-pub fn is_postponement(error: &StoreError) -> bool {
-    matches!(error, StoreError::Refused { way_out: NEXT_STEP, .. })
 }
 
 /// Whether delivery may continue under the old assignment for now. A change to `strict` or from `none` cannot wait,

@@ -6,6 +6,7 @@
 
 use std::collections::BTreeSet;
 
+use litepost_core::hint;
 use serde_json::json;
 
 use super::lanes::{read_as_ended_assignment, start_generation};
@@ -196,7 +197,7 @@ fn require_renamable(snapshot: &dyn Snapshot, old_name: &str, new_name: &str) ->
         snapshot.unfinished_renames()?.into_iter().find(|(source, target)| is_involved(source) || is_involved(target));
     if let Some((source, target)) = conflicting_rename {
         let message = format!("the rename of {source} to {target} is not finished");
-        return Err(refused(message, "run `litepost rename OLD NEW` again with the same names"));
+        return Err(refused(message, hint!("run `litepost rename OLD NEW` again with the same names")));
     }
 
     let letter_filter = DeadFilter { destination: Some(new_name.into()), limit: 1, ..DeadFilter::default() };
@@ -204,7 +205,9 @@ fn require_renamable(snapshot: &dyn Snapshot, old_name: &str, new_name: &str) ->
     if has_delivered || !snapshot.dead_letters(&letter_filter)?.is_empty() {
         return Err(refused(
             format!("{new_name} already has delivered events or dead letters"),
-            "choose an unused name, or keep the new destination and remove the old one with `litepost forget OLD_NAME`",
+            hint!(
+                "choose an unused name, or keep the new destination and remove the old one with `litepost forget OLD_NAME`"
+            ),
         ));
     }
     Ok(())

@@ -5,7 +5,7 @@
 //! safety and ledgers therefore need no special case. Invariant: the event and the dead letter change in one transaction.
 
 use litepost_core::pipeline::BlockedState;
-use litepost_core::{Event, OrderingGroup, Seq};
+use litepost_core::{Event, OrderingGroup, Seq, hint};
 use serde::Serialize;
 
 use super::cursors::head;
@@ -58,7 +58,7 @@ pub(super) fn read_unresolved_letter(snapshot: &dyn Snapshot, dead_id: i64) -> R
     if let Some(seq) = letter.replayed_as {
         return Err(refused(
             format!("dead letter {dead_id} was already replayed as event {seq}"),
-            "if the replay also failed, find its new dead letter with `litepost dead list`",
+            hint!("if the replay also failed, find its new dead letter with `litepost dead list`"),
         ));
     }
     if letter.discarded_at.is_some() {
@@ -68,7 +68,7 @@ pub(super) fn read_unresolved_letter(snapshot: &dyn Snapshot, dead_id: i64) -> R
 }
 
 pub(super) fn unknown_letter_error(dead_id: i64) -> StoreError {
-    refused(format!("there is no dead letter {dead_id}"), "run `litepost dead list` to see the dead letters")
+    refused(format!("there is no dead letter {dead_id}"), hint!("run `litepost dead list` to see the dead letters"))
 }
 
 pub(super) fn unregistered_destination_error(letter: &DeadSummary) -> StoreError {

@@ -4,7 +4,7 @@
 //! a ledger needs [`Operator::reapply`], and its ledger starts again: its watermarks would claim everything before them as applied,
 //! including dead letters and blocked events that never arrived.
 
-use litepost_core::{Millis, Seq, SeqRanges};
+use litepost_core::{Millis, Seq, SeqRanges, hint};
 use serde::Serialize;
 use serde_json::{Value as Json, json};
 
@@ -122,7 +122,7 @@ fn plan_rewind(
             format!(
                 "{destination} applies each event exactly once; a rewind would reset its ledger and apply events again"
             ),
-            "pass `--reapply` to confirm, or use `litepost dead replay ID` to resend only dead letters",
+            hint!("pass `--reapply` to confirm, or use `litepost dead replay ID` to resend only dead letters"),
         ));
     }
 

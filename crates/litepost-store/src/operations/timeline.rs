@@ -126,7 +126,7 @@ fn describe_stored_event(
         let detail = format!(
             "{}; {}",
             format_attempts(group.attempts.into()),
-            crate::dead::without_traceback(group.error).unwrap_or_default()
+            group.error.map_or_default(|error| error.message)
         );
         entries.push(HistoryEntry { at: group.blocked_at, what: "blocked".into(), detail });
     }

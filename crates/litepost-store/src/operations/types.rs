@@ -1,6 +1,6 @@
 //! The types that operations and status reports share.
 
-use litepost_core::{Millis, Seq};
+use litepost_core::{Hint, Millis, Seq, hint};
 use serde::Serialize;
 use serde_json::Value as Json;
 
@@ -73,13 +73,13 @@ impl PauseRecord {
     }
 
     /// How to finish the command that set this pause.
-    pub(crate) fn finishing_step(&self) -> String {
+    pub(crate) fn finishing_step(&self) -> Hint {
         let reason = self.reason.clone().unwrap_or_default();
         if reason != unfinished_reason("rewind") {
-            return reason;
+            return crate::stored_error::decode_hint(&reason);
         }
         // A repetition would send the events of the finished files once more.
-        format!(
+        hint!(
             "{reason}; if it had several files, do so with --database for this one, and for each that it did not reach"
         )
     }

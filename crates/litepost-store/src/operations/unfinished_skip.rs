@@ -3,14 +3,13 @@
 //! Its name is the skip's selection, so each unfinished skip has its own. Invariant: only a skip that has marked all of those
 //! events ends it.
 
-use litepost_core::Seq;
+use litepost_core::{Argument, Hint, Seq, hint};
 use serde::{Deserialize, Serialize};
 
 use super::chunks::pause_while_unfinished;
 use super::types::UNFINISHED_COMMAND;
 use super::{OperationScope, PauseRecord};
 use crate::admin::AdminTx;
-use crate::text::quoted;
 use crate::{StoreError, clock};
 
 /// The events that a skip takes. An absent field selects all.
@@ -47,11 +46,14 @@ impl SkipSelection {
         self.up_to >= other.up_to && selector_pairs.all(|(own, others)| own.1.is_none() || own == others)
     }
 
-    fn to_command(&self, destination: &str) -> String {
-        let to_flag = |(name, value): (&str, Option<&str>)| Some(format!("--{name}={}", quoted(value?)));
-        let flags: Vec<String> = self.selectors().into_iter().filter_map(to_flag).collect();
-        let flags = if flags.is_empty() { "--all".to_owned() } else { flags.join(" ") };
-        format!("litepost skip {} {flags} --up-to seq:{}", quoted(destination), self.up_to)
+    fn finishing_step(&self, destination: &str) -> Hint {
+        let to_flag = |(name, value): (&str, Option<&str>)| Some(Argument::Joined(format!("--{name}"), value?.into()));
+        let flags: Vec<Argument> = self.selectors().into_iter().filter_map(to_flag).collect();
+        let flags = if flags.is_empty() { vec![Argument::word("--all")] } else { flags };
+        hint!(
+            "if `skip` was interrupted, finish it with `litepost skip {destination} {flags..} --up-to seq:{}`",
+            self.up_to
+        )
     }
 
     pub(super) fn pause(&self, tx: &dyn AdminTx, destination: &str) -> Result<(), StoreError> {
@@ -66,7 +68,7 @@ impl SkipSelection {
             name,
             paused_at: clock::wall(),
             actor: UNFINISHED_COMMAND.into(),
-            reason: Some(format!("if `skip` was interrupted, finish it with `{}`", self.to_command(destination))),
+            reason: Some(crate::stored_error::encode_hint(&self.finishing_step(destination))),
         })
     }
 

@@ -9,7 +9,7 @@
 
 use std::time::Duration;
 
-use litepost_core::{LaneAssignment, Millis, Seq, SeqRanges};
+use litepost_core::{Hint, LaneAssignment, Millis, Seq, SeqRanges, hint};
 
 use super::group::{ChangingLane, configured_lanes, lanes_changing_together};
 use super::lane::LaneView;
@@ -33,7 +33,7 @@ pub enum FilterChangeOutcome {
     /// The change cannot be made safely yet.
     Waiting {
         /// What the change waits for, and what to do about it.
-        reason: String,
+        reason: Hint,
         /// How long it is worth asking again.
         patience: Duration,
         /// A removed destination whose lanes are held. Nobody else ends those leases when they expire.
@@ -121,8 +121,8 @@ pub fn set_routing(
         match advance_change(store, lease, configs, ledger_is_read, now) {
             Ok(None) => {}
             Ok(Some(outcome)) => return Ok(outcome),
-            Err(StoreError::Refused { message, way_out: hint }) => {
-                let reason = format!("{message}; {hint}");
+            Err(StoreError::Refused { message, way_out }) => {
+                let reason = hint!("{message}; {way_out}");
                 let max_wait = Duration::ZERO;
                 let removed_destination = None;
                 return Ok(FilterChangeOutcome::Waiting { reason, patience: max_wait, removed: removed_destination });

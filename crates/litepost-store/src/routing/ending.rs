@@ -129,10 +129,10 @@ pub fn rename(store: &dyn StoredState, old_name: &str, new_name: &str) -> Result
         if !may_be_applied {
             return Ok(ControlFlow::Continue(()));
         }
-        Err(StoreError::Refused {
-            message: format!("{new_name} is the name of a forgotten destination whose statements are still stored"),
-            way_out: "choose another name, or wait until they are pruned",
-        })
+        Err(StoreError::refused(
+            format!("{new_name} is the name of a forgotten destination whose statements are still stored"),
+            "choose another name, or wait until they are pruned",
+        ))
     })?;
 
     let moved_routes = routes::remove_routes(store, old_name)?;
@@ -171,10 +171,10 @@ pub fn with_new_lanes(
     let old_routes: Vec<_> = history.open_routes().filter(|(lane, _)| lane.destination == destination).collect();
     let Some((_, first_route)) = old_routes.first() else { return replace_lanes() };
     if !old_routes.iter().all(|(_, route)| route.has_filter(&first_route.filter)) {
-        return Err(StoreError::Refused {
-            message: format!("not all lanes of {destination} have applied the last change of its tables or topics"),
-            way_out: "make one change at a time: set `lanes`, `ordering` and `priority` back until it has delivered again",
-        });
+        return Err(StoreError::refused(
+            format!("not all lanes of {destination} have applied the last change of its tables or topics"),
+            "make one change at a time: set `lanes`, `ordering` and `priority` back until it has delivered again",
+        ));
     }
 
     for (lane, route) in &old_routes {

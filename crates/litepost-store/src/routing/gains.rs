@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
-use litepost_core::{Event, Millis, OrderingGroup, OrderingGroupKind, Seq, SeqRanges};
+use litepost_core::{Argument, Event, Millis, OrderingGroup, OrderingGroupKind, Seq, SeqRanges, hint};
 
 use super::lane::LaneView;
 use super::queue::BlockedKeyPlan;
@@ -18,7 +18,6 @@ use super::{
 use crate::StoreError;
 use crate::lanes::{DestinationFilter, StartPosition};
 use crate::operations::{HoldingLetter, LettersByGroup};
-use crate::text::quoted;
 
 /// A lane of another destination that takes one of the gained topics.
 struct GivingLane<'a> {
@@ -135,12 +134,12 @@ impl<'a> GainedEventSources<'a> {
 
                 let old_name = giving_lane.route.destination();
                 let new_name = &successor.destination;
-                Err(StoreError::Refused {
-                    message: format!(
+                Err(StoreError::refused(
+                    format!(
                         "{old_name} has pending events, which {new_name} would leave out because of start = \"now\""
                     ),
-                    way_out: "remove `start` to deliver them there, or deliver or skip them under the previous configuration",
-                })
+                    "remove `start` to deliver them there, or deliver or skip them under the previous configuration",
+                ))
             })?;
         }
         Ok(())
@@ -193,21 +192,20 @@ pub(super) fn require_movable(
     let matches_any = |patterns: &[String], topic: &str| patterns.iter().any(|pattern| topics::matches(pattern, topic));
     let is_moving = |topic: &str| matches_any(&lost_patterns, topic) && matches_any(&gained_by_others, topic);
     if let Some(group) = find_hold_on_topics(store, lane_view, &is_moving)? {
-        let scope_args = format!("{} --{}={}", quoted(name), group.kind.as_str(), quoted(&group.name));
         let assignment = &lane_view.lane.split;
         let holding_letter = match store.dead_reader() {
             Some(reader) => HoldingLetter::find(&*reader, name, assignment, lane_view.lane.lane, group)?,
             None => None,
         };
-        let id_arg = holding_letter.map_or_default(|letter| format!("{} ", letter.argument));
-        return Err(StoreError::Refused {
-            message: format!(
-                "{name} holds {group} behind a dead letter, and moving its table or topic would release it; run \
-                 `litepost dead replay {id_arg}--in-order --destination {scope_args}`, or release it with \
-                 `litepost resume {scope_args}`"
+        let letter_id = holding_letter.map(|letter| Argument::Value(letter.argument));
+        let (kind, group_name) = (group.kind.as_str(), &group.name);
+        return Err(StoreError::refused(
+            format!("{name} holds {group} behind a dead letter, and moving its table or topic would release it"),
+            hint!(
+                "run `litepost dead replay {letter_id..} --in-order --destination {name} --{kind}={group_name}`, or release it \
+                 with `litepost resume {name} --{kind}={group_name}`; the move then continues"
             ),
-            way_out: "the move then continues",
-        });
+        ));
     }
 
     let profile = ConfiguredDestination::find(configs, name).map_or(&route.profile, |config| &config.profile);
@@ -271,14 +269,16 @@ fn require_no_replay(
             return Ok(ControlFlow::Continue(()));
         }
 
-        Err(StoreError::Refused {
-            message: format!(
+        Err(StoreError::refused(
+            format!(
                 "event {} is a replay that {} must receive before {change_description}",
                 event.seq,
                 route.destination()
             ),
-            way_out: "run the relay with the previous configuration until it is delivered, or give it up with `litepost skip`",
-        })
+            hint!(
+                "run the relay with the previous configuration until it is delivered, or give it up with `litepost skip`"
+            ),
+        ))
     })
 }
 

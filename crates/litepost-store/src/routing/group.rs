@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use litepost_core::{Hint, hint};
+
 use super::routes::{LaneRoute, RoutingHistory};
 use super::{ConfiguredDestination, FilterChangeOutcome, LanePosition, StoredState, topics};
 use crate::StoreError;
@@ -99,9 +101,9 @@ impl ChangingLane<'_> {
     }
 }
 
-fn describe_wait(lane: &LanePosition, condition: &str) -> String {
+fn describe_wait(lane: &LanePosition, condition: &str) -> Hint {
     let destination = &lane.destination;
-    format!("the same topics or tables change at {destination}; the change waits until {destination} {condition}")
+    hint!("the same topics or tables change at {destination}; the change waits until {destination} {condition}")
 }
 
 /// The outcome of a change that waits until the destination of `lane` meets `condition`.

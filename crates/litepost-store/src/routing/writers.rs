@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
 use litepost_core::pipeline::{BlockedGroup, OperatorDecisions};
-use litepost_core::{Event, Seq, SeqRanges, TopicFilter};
+use litepost_core::{Event, Seq, SeqRanges, TopicFilter, hint};
 
 use super::group::{ChangingLane, configured_lanes};
 use super::lane::LaneView;
@@ -113,12 +113,10 @@ pub fn check_ledger_change(
     if was_interrupted_before_ledger {
         return Ok(());
     }
-    Err(StoreError::Refused {
-        message: format!(
-            "{destination} was interrupted, and only its ledger shows which pending statements are applied"
-        ),
-        way_out: "run `litepost run --until-idle` with its previous `type` and `dedupe`, then change them",
-    })
+    Err(StoreError::refused(
+        format!("{destination} was interrupted, and only its ledger shows which pending statements are applied"),
+        hint!("run `litepost run --until-idle` with its previous `type` and `dedupe`, then change them"),
+    ))
 }
 
 /// Deletes the outbox's record of the events that a destination applied out of order. When a destination starts to keep
@@ -356,9 +354,15 @@ impl PredecessorRoute<'_> {
             |row: &BlockedGroup| row.waiting > 1 && row.error_code.as_deref() != Some(OperatorDecisions::PAUSED);
 
         let (problem, hint) = if lane.acked < in_doubt_through {
-            ("was interrupted", "run `litepost run --until-idle` with the previous configuration, then move the table")
+            (
+                "was interrupted",
+                hint!("run `litepost run --until-idle` with the previous configuration, then move the table"),
+            )
         } else if !lane.has_ledger && state.blocked.values().any(has_events_after_failure) {
-            ("has a failing statement", "repair or skip it under the previous configuration, then move the table")
+            (
+                "has a failing statement",
+                hint!("repair or skip it under the previous configuration, then move the table"),
+            )
         } else {
             return Ok(());
         };

@@ -1,7 +1,10 @@
 //! The rows that a snapshot returns.
 
 use litepost_core::pipeline::DeliveryCounters;
-use litepost_core::{DeliveryStop, Millis, Seq, SeqRanges};
+use litepost_core::{Millis, Seq, SeqRanges};
+
+use crate::LaneError;
+use crate::stored_error::DeliveryStop;
 
 /// The order of a scan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -73,8 +76,14 @@ pub struct Cursor {
 impl Cursor {
     /// Why the lane has stopped, if it has.
     #[must_use]
-    pub fn stop(&self) -> Option<DeliveryStop<'_>> {
-        DeliveryStop::read(self.state_error.as_deref()?)
+    pub fn stop(&self) -> Option<DeliveryStop> {
+        self.error()?.stop
+    }
+
+    /// Why the lane does not deliver.
+    #[must_use]
+    pub fn error(&self) -> Option<LaneError> {
+        self.state_error.as_deref().map(LaneError::decode)
     }
 
     /// The highest position that the lane has settled or blocked: its cursor, or the end of the last range after it.

@@ -176,7 +176,7 @@ impl RecordedDestination {
             held_keys: blocked_totals.held,
             scheduled: blocked_totals.scheduled,
             state: worst_lane.state.clone(),
-            error: crate::breaker::message(worst_lane.state_error.as_deref()),
+            error: worst_lane.error(),
             state_since: worst_lane.state_since,
             delivered: sum_lanes(|counters| counters.delivered),
             dead_total: sum_lanes(|counters| counters.dead),

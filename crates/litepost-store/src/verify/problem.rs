@@ -2,10 +2,8 @@
 
 use std::fmt;
 
-use litepost_core::Seq;
+use litepost_core::{Hint, Seq, hint};
 use serde::Serialize;
-
-use crate::remedy::Remedy;
 
 /// An inconsistency that verification has found.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -279,35 +277,29 @@ impl fmt::Display for VerifyProblem {
 }
 
 impl VerifyProblem {
-    /// The [hint](Self::hint), with the destination's name in the commands that it suggests.
-    #[must_use]
-    pub fn next_step(&self) -> String {
-        match self {
-            Self::Ledger { destination, found: LedgerProblem::TargetBehind { .. }, .. } => {
-                Remedy::RecoverLoss.hint_for(destination)
-            }
-            Self::Ledger { found: LedgerProblem::DataLost { remedy, .. }, .. } => remedy.clone(),
-            _ => self.hint().to_owned(),
-        }
-    }
-
     /// What to do about it.
     #[must_use]
-    pub fn hint(&self) -> &'static str {
+    pub fn hint(&self) -> Hint {
         match self {
             Self::Damaged { .. } => {
-                "stop every program that uses the file, then restore a backup or salvage the data with `sqlite3 FILE \
+                hint!(
+                    "stop every program that uses the file, then restore a backup or salvage the data with `sqlite3 FILE \
                  .recover`; one cause is a torn backup, copied while the database was in use; see \
                  https://sqlite.org/howtocorrupt.html"
+                )
             }
             Self::Hole { .. } | Self::PrunedTooFar { .. } => {
-                "enqueue the events again from your application data; delivery stops at the gap; litepost's triggers were \
+                hint!(
+                    "enqueue the events again from your application data; delivery stops at the gap; litepost's triggers were \
                  bypassed to delete them, or this is a torn backup, copied while the database was in use"
+                )
             }
             Self::BehindCursor { .. } | Self::ReceiptBeyondLog { .. } => {
-                "put the original database back, run `litepost adopt` to deliver this copy's pending events \
+                hint!(
+                    "put the original database back, run `litepost adopt` to deliver this copy's pending events \
                  (duplicates are possible), or run `litepost fast-forward` to mark them delivered without sending \
                  them"
+                )
             }
             Self::NotConserved { .. }
             | Self::DeadLettersDiffer { .. }
@@ -315,37 +307,49 @@ impl VerifyProblem {
             | Self::TopicsDiffer { .. }
             | Self::TopicLettersDiffer { .. }
             | Self::TopicOverdrawn { .. } => {
-                "restore a backup, or compare the destination with the log; litepost's state tables were modified \
+                hint!(
+                    "restore a backup, or compare the destination with the log; litepost's state tables were modified \
                  externally, or this is a torn backup, copied while the database was in use"
+                )
             }
             Self::ImportedReceiptDiffers { .. } => {
-                "restore a backup; litepost's state tables were modified externally, or this is a torn backup, but \
+                hint!(
+                    "restore a backup; litepost's state tables were modified externally, or this is a torn backup, but \
                  these receipts do not affect delivery"
+                )
             }
             Self::DeliveredWaits { .. } => {
-                "delete the row from outbox_queue if the destination already has it; otherwise the relay will deliver \
+                hint!(
+                    "delete the row from outbox_queue if the destination already has it; otherwise the relay will deliver \
                  it"
+                )
             }
             Self::ReceiptDiffers { .. } => {
-                "compare the events with the destination and restore a backup; the triggers were bypassed, the database \
+                hint!(
+                    "compare the events with the destination and restore a backup; the triggers were bypassed, the database \
                  is damaged, or this is a torn backup, copied while the database was in use"
+                )
             }
             Self::VersionTwice { .. } => {
-                "compare the events with the aggregate; the triggers were bypassed, two outboxes were merged, or this is \
+                hint!(
+                    "compare the events with the aggregate; the triggers were bypassed, two outboxes were merged, or this is \
                  a torn backup"
+                )
             }
             Self::VersionForgotten { .. } => {
-                "restore the missing rows of litepost_version, using the highest version of each key in the log"
+                hint!("restore the missing rows of litepost_version, using the highest version of each key in the log")
             }
             Self::DeadLetterStray { .. } => {
-                "compare the database with a backup; it may have been restored, merged with another, or torn by \
+                hint!(
+                    "compare the database with a backup; it may have been restored, merged with another, or torn by \
                  copying it while in use"
+                )
             }
             Self::SchemaMissing { .. } | Self::GuardDiffers { .. } => {
-                "run `litepost migrate` to repair it; the log is unprotected until then"
+                hint!("run `litepost migrate` to repair it; the log is unprotected until then")
             }
-            Self::Ledger { found, .. } => found.hint(),
-            Self::Unreadable { .. } => "restore a backup, and do not edit litepost's state tables",
+            Self::Ledger { destination, found, .. } => found.hint(destination),
+            Self::Unreadable { .. } => hint!("restore a backup, and do not edit litepost's state tables"),
         }
     }
 }
@@ -419,7 +423,8 @@ pub enum LedgerProblem {
         /// What is missing.
         cause: String,
         /// How to recover it.
-        remedy: String,
+        #[serde(skip)]
+        remedy: Hint,
     },
 }
 
@@ -466,24 +471,33 @@ impl fmt::Display for LedgerProblem {
 }
 
 impl LedgerProblem {
-    fn hint(&self) -> &'static str {
+    fn hint(&self, destination: &str) -> Hint {
         match self {
             Self::Unreachable { .. } => {
-                "check the destination and its connection settings, or omit --remote to skip this check"
+                hint!("check the destination and its connection settings, or omit --remote to skip this check")
             }
             Self::LogBehind { .. } | Self::AnotherEvent { .. } => {
-                "put the original database back, run `litepost adopt` to deliver this copy's pending events (those \
+                hint!(
+                    "put the original database back, run `litepost adopt` to deliver this copy's pending events (those \
                  that a SQL destination may have applied become dead letters with the code may_be_applied; other \
                  destinations may get duplicates), or run `litepost fast-forward` to mark them delivered without \
                  sending them"
+                )
             }
-            Self::TargetBehind { .. } => Remedy::RecoverLoss.hint(),
-            Self::DataLost { .. } => "bring back the missing data, or follow the advice of `litepost status`",
+            Self::TargetBehind { .. } => hint!(
+                "restore the destination's data, run `litepost rewind {destination} --lost` to apply the missing events again, \
+                 or run `litepost skip {destination} --lost` to continue without them"
+            ),
+            Self::DataLost { remedy, .. } => remedy.clone(),
             Self::UnknownEpoch { .. } => {
-                "bring back the database that was adopted, or start the relay and run `litepost adopt` when the destination \
+                hint!(
+                    "bring back the database that was adopted, or start the relay and run `litepost adopt` when the destination \
                  has stopped"
+                )
             }
-            Self::NewerLease { .. } => "stop the other copy's relay; to continue with this one, run `litepost adopt`",
+            Self::NewerLease { .. } => {
+                hint!("stop the other copy's relay; to continue with this one, run `litepost adopt`")
+            }
         }
     }
 }

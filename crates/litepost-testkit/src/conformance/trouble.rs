@@ -135,6 +135,7 @@ pub fn credentials_wrong(mut harness: impl Harness) {
     desk.write_many(10, 2);
     let report = desk.drain();
     let DrainOutcome::Unavailable { error } = &report.lanes[0].drained else { panic!("{report:?}") };
+    let error = error.encode();
     assert!(!error.contains(WRONG_PASSWORD), "{error}");
     assert_eq!(desk.delivered(), 0);
     nobody_was_blamed(&desk);

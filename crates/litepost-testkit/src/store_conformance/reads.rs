@@ -1,7 +1,7 @@
 //! Status, locate, verify, search and the lists, on one outbox with events in every state.
 
 use litepost_core::pipeline::{BlockedGroup, BlockedState, DeadLetter, DeliveryCounters, Settlement};
-use litepost_core::{DeadReason, HeaderFilter, Millis, OrderingGroup, OrderingGroupKind, Seq, TopicFilter};
+use litepost_core::{DeadReason, HeaderFilter, HintScope, Millis, OrderingGroup, OrderingGroupKind, Seq, TopicFilter};
 use litepost_store::browse::{self, DeadSelection, WaitReason, WaitingListPosition};
 use litepost_store::dead::DeadFilter;
 use litepost_store::lanes::{DestinationFilter, RetentionPolicy, StartPosition};
@@ -136,7 +136,9 @@ pub(super) fn locate_reports_every_state(create: Create) {
     let outbox = deliver(create, &settlement());
     let mut reader = outbox.store().reader().unwrap();
     let snapshot = reader.snapshot().unwrap();
-    let life = |n, routing: &[DestinationFilter]| locate(&*snapshot, &id(n), routing, |_, _| {}).unwrap();
+    let life = |n, routing: &[DestinationFilter]| {
+        locate(&*snapshot, &id(n), routing, &HintScope::default(), |_, _| {}).unwrap()
+    };
     for n in [1, 2, 99, 200] {
         let found = life(n, &[]);
         assert_eq!((found.seq, found.found, found.created_at), (Some(Seq(n)), LookupMethod::ByTime, Some(written(n))));
@@ -170,7 +172,7 @@ pub(super) fn locate_scans_for_ids_without_a_time(create: Create) {
     let snapshot = reader.snapshot().unwrap();
     let mut progress = Vec::new();
     let mut find = |id: &str| {
-        let life = locate(&*snapshot, id, &[], |read, of| progress.push((read, of))).unwrap();
+        let life = locate(&*snapshot, id, &[], &HintScope::default(), |read, of| progress.push((read, of))).unwrap();
         (life.seq, life.found)
     };
     assert_eq!(find("order-41"), (Some(Seq(41)), LookupMethod::ByScan));
@@ -184,7 +186,7 @@ pub(super) fn locate_finds_a_pruned_event_among_the_dead_letters(create: Create)
     prune(&outbox);
     let mut reader = outbox.store().reader().unwrap();
     let snapshot = reader.snapshot().unwrap();
-    let life = |n| locate(&*snapshot, &id(n), &[], |_, _| {}).unwrap();
+    let life = |n| locate(&*snapshot, &id(n), &[], &HintScope::default(), |_, _| {}).unwrap();
     assert_eq!(
         [30, 163, 5_000].map(|n| life(n).found),
         [LookupMethod::PrunedOrNever, LookupMethod::ByScan, LookupMethod::Nowhere]

@@ -2,6 +2,7 @@
 //!
 //! Invariant: the list is empty only if `/ready` succeeds and nothing is blocked, dead-lettered, paused or unrouted.
 
+use litepost_core::HintScope;
 use litepost_relay::replica::ReplicaSummary;
 use litepost_store::browse::{TypeTable, list_types};
 use litepost_store::health::{HealthFinding, HealthProblem, Severity};
@@ -96,7 +97,7 @@ pub(super) fn outbox_problems(file_index: usize, outbox: &OutboxStatus, freshnes
         problems.push(AttentionItem {
             impact: Impact::NotReady,
             title,
-            details: vec![render_with_commands(&text::clip(error, FACT_CHARACTERS_MAX))],
+            details: vec![html! { (text::clip(error, FACT_CHARACTERS_MAX)) }],
             action: None,
             failed_events: None,
         });
@@ -104,7 +105,7 @@ pub(super) fn outbox_problems(file_index: usize, outbox: &OutboxStatus, freshnes
 
     if outbox.cutover_unfinished {
         let finding = ReplicaSummary::unfinished_cutover_finding(&outbox.database);
-        let details = render_details(&finding);
+        let details = render_details(&finding, &outbox.hint_scope);
         problems.push(AttentionItem {
             impact: Impact::NoDelivery,
             title: finding.summary,
@@ -160,7 +161,7 @@ pub(super) fn destination_problems(
         AttentionItem {
             impact: Impact::of(&finding),
             title: format!("{}: {}", outbox.label(name), finding.summary),
-            details: render_details(&finding),
+            details: render_details(&finding, &outbox.hint_scope),
             action,
             failed_events: matches!(finding.kind, "rejected" | "dead_letters").then(|| FailedEvents {
                 file_index,
@@ -175,20 +176,20 @@ pub(super) fn destination_problems(
 
 /// Renders the finding's cause, if it has one, and its next step. Only the cause of a stop is litepost's own text, so
 /// only there do commands become code.
-fn render_details(finding: &HealthFinding) -> Vec<Markup> {
-    let cause = finding.cause.as_deref().map(|cause| {
+fn render_details(finding: &HealthFinding, scope: &HintScope) -> Vec<Markup> {
+    let cause = finding.cause.as_ref().map(|cause| {
         if finding.kind == "stopped" {
-            render_with_commands(&text::clip(cause, FACT_CHARACTERS_MAX))
+            render_with_commands(cause, scope)
         } else {
-            html! { @if finding.is_example { "The errors differ, and this is an example: " } (clip(cause)) }
+            html! { @if finding.is_example { "The errors differ, and this is an example: " } (clip(&cause.render(scope))) }
         }
     });
-    let next_step = render_with_code(&text::clip(&finding.next_step, FACT_CHARACTERS_MAX));
+    let next_step = render_with_code(&finding.next_step, scope);
     cause.into_iter().chain([next_step]).collect()
 }
 
 /// Why a destination that needs no attention waits, or still shows an error.
-pub(super) fn render_notices(status: &DestinationStatus) -> Markup {
+pub(super) fn render_notices(status: &DestinationStatus, scope: &HintScope) -> Markup {
     let notices = status.problems.iter().filter(|problem| {
         matches!(
             problem,
@@ -200,7 +201,7 @@ pub(super) fn render_notices(status: &DestinationStatus) -> Markup {
         @for finding in notices.map(|problem| HealthFinding::of(problem, &status.destination)) {
             p {
                 (status.destination) ": " (clip(&finding.summary))
-                @for detail in render_details(&finding) { small { (detail) } }
+                @for detail in render_details(&finding, scope) { small { (detail) } }
             }
         }
     }

@@ -1,43 +1,45 @@
-//! Renders the parts of litepost's own messages that are in backticks as code.
-//!
-//! Invariant: a backtick in a command's quoted argument is the user's text, and is kept.
+//! Renders a hint with each of its commands as code.
 
-use litepost_store::hints::read_command;
+use litepost_core::{Hint, HintScope, HintSpan};
+use litepost_store::text::clip;
 use maud::{Markup, html};
 
-/// Renders a hint or a next step. Everything in backticks becomes code.
-pub(super) fn render_with_code(text: &str) -> Markup {
-    render_spans(text, "`")
+use super::FACT_CHARACTERS_MAX;
+
+/// Renders a hint or a next step. The names that its prose has in backticks become code too.
+pub(super) fn render_with_code(hint: &Hint, scope: &HintScope) -> Markup {
+    render_spans(hint, scope, |prose| {
+        html! { @for (index, text) in prose.split('`').enumerate() { @if index % 2 == 0 { (text) } @else { code { (text) } } } }
+    })
 }
 
-/// A message that may also quote the user's text. Only litepost's commands become code.
-pub(super) fn render_with_commands(text: &str) -> Markup {
-    render_spans(text, "`litepost ")
+/// Renders a message that may quote the user's text, in which backticks mean nothing.
+pub(super) fn render_with_commands(hint: &Hint, scope: &HintScope) -> Markup {
+    render_spans(hint, scope, |prose| html! { (prose) })
 }
 
-/// Renders each span from `opening`, which starts with a backtick, to its closing backtick as code.
-fn render_spans(mut text: &str, opening: &str) -> Markup {
-    let mut spans = Vec::new();
-    while let Some(opening_index) = text.find(opening)
-        && let Some((_, code_length)) = read_command(&text[opening_index + 1..])
-    {
-        let closing_index = opening_index + 1 + code_length;
-        let plain_text = &text[..opening_index];
-        let code_text = &text[opening_index + 1..closing_index];
-        spans.push((plain_text, code_text));
-        text = &text[closing_index + 1..];
+fn render_spans(hint: &Hint, scope: &HintScope, render_prose: fn(&str) -> Markup) -> Markup {
+    html! {
+        @for span in hint.render_spans(scope) {
+            @match span {
+                HintSpan::Text(prose) => (render_prose(&clip(prose, FACT_CHARACTERS_MAX))),
+                HintSpan::Command(command) => code { (clip(&command, FACT_CHARACTERS_MAX)) },
+            }
+        }
     }
-
-    html! { @for (plain_text, code_text) in spans { (plain_text) code { (code_text) } } (text) }
 }
 
 #[cfg(test)]
 mod tests {
+    use litepost_core::hint;
+
     use super::*;
 
     #[test]
-    fn other_and_unpaired_backticks_stay_text() {
-        let markup = render_with_commands("table `é` is gone; run `litepost verify` or `litepost sk…");
-        assert_eq!(markup.0, "table `é` is gone; run <code>litepost verify</code> or `litepost sk…");
+    fn backticks_in_the_users_text_stay_text() {
+        let name = "`litepost é`";
+        let markup =
+            render_with_commands(&hint!("{name} is paused; run `litepost resume {name}`"), &HintScope::default());
+        assert_eq!(markup.0, "`litepost é` is paused; run <code>litepost resume '`litepost é`'</code>");
     }
 }

@@ -21,10 +21,10 @@ impl SqliteTx<'_> {
             Err(StoreError::Sqlite { message, .. }) if message.contains("litepost: outbox is full") => Ok(None),
             Err(error) => Err(error),
             // An application's trigger can drop the row.
-            Ok(0) => Err(StoreError::Refused {
-                message: format!("{description} was not written"),
-                way_out: "check the triggers on litepost_outbox",
-            }),
+            Ok(0) => Err(StoreError::refused(
+                format!("{description} was not written"),
+                "check the triggers on litepost_outbox",
+            )),
             Ok(_) => Ok(Some(Seq(self.connection.last_insert_rowid()))),
         }
     }

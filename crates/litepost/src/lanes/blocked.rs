@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 
 use litepost_core::pipeline::{BlockedGroup, BlockedState, ScheduledRows};
 use litepost_core::{Millis, OrderingGroup, OrderingGroupKind, Seq};
+use litepost_store::stored_error::decode_event_error;
 use rusqlite::{Connection, Params, Row, params};
 
 use crate::cached::CachedStatements as _;
@@ -153,7 +154,7 @@ fn decode_group(row: &Row<'_>) -> Result<(OrderingGroup, BlockedGroup), StoreErr
         state: BlockedState::parse(text_column(4)?).ok_or_else(|| invalid_column("state"))?,
         attempts: row.get(5).doing(DOING)?,
         error_code: row.get(6).doing(DOING)?,
-        error: row.get(7).doing(DOING)?,
+        error: row.get::<_, Option<String>>(7).doing(DOING)?.as_deref().map(decode_event_error),
         blocked_at: Millis(row.get(8).doing(DOING)?),
         next_attempt: Millis(row.get(9).doing(DOING)?),
     };

@@ -7,6 +7,7 @@
 use litepost_core::pipeline::{BlockedGroup, DeadLetter, Settlement};
 use litepost_core::{DeadReason, Millis, OrderingGroup, Seq};
 use litepost_store::lanes::{Lease, SettlementOutcome};
+use litepost_store::stored_error::encode_event_error;
 use rusqlite::{Connection, Transaction, params};
 
 use super::lease::WrittenHeartbeats;
@@ -212,7 +213,7 @@ pub(crate) fn block(
         waits.state.as_str(),
         waits.attempts,
         waits.error_code,
-        waits.error,
+        waits.error.as_ref().map(encode_event_error),
         waits.blocked_at.0,
         waits.next_attempt.0,
     ];
@@ -236,7 +237,7 @@ fn insert_dead_letter(tx: &Transaction<'_>, lease: &Lease, letter: &DeadLetter, 
         letter.reason.as_str(),
         letter.attempts,
         letter.error_code,
-        letter.error,
+        letter.error.as_ref().map(encode_event_error),
         now.0,
         letter.seq.0,
     ];

@@ -3,6 +3,7 @@
 //! Invariants: no cursor or ledger from before a repair passes over a later event. A stored event whose state is unknown
 //! is delivered again or becomes a dead letter. A second repair finds nothing.
 
+use litepost_core::{Hint, hint};
 use litepost_store::meta;
 use rusqlite::Connection;
 
@@ -25,8 +26,8 @@ struct LossRule {
     /// An expression that is positive if the rule applies.
     detect: &'static str,
     fix: &'static str,
-    /// `{n}` is the value of `detect`. Empty if nothing is lost.
-    message: &'static str,
+    /// Describes the loss, given the value of `detect`. Empty if nothing is lost.
+    message: fn(i64) -> Hint,
 }
 
 /// Whether positions have started again at 1, or will: the log is empty, or was refilled after it was recreated.
@@ -110,7 +111,7 @@ const DEAD_LETTERS: LossRule = LossRule {
     detect: "(SELECT sum(max(n, 0)) FROM (SELECT sum(dead + expired + skipped - purged) - $stored_letters AS n
              FROM litepost_cursor t GROUP BY destination))",
     fix: "",
-    message: "{n} dead letters",
+    message: |count| hint!("{count} dead letters"),
 };
 
 /// A ledger's position passes blocked events, so reading them again would skip them. Those that are not due yet are
@@ -128,8 +129,12 @@ const CURSORS: LossRule = LossRule {
           UPDATE litepost_tally SET delivered = 0, purged = purged - buried, buried = 0;
           DELETE FROM litepost_blocked;
           INSERT OR REPLACE INTO litepost_meta (name, value) VALUES ('first_token', CAST($now / 1000 AS TEXT))",
-    message: "the cursors. Restart the relay. Events in the log are delivered again, except those that a \
-              destination's ledger records",
+    message: |_| {
+        hint!(
+            "the cursors. Restart the relay. Events in the log are delivered again, except those that a \
+              destination's ledger records"
+        )
+    },
 };
 
 const BLOCKED: LossRule = LossRule {
@@ -142,8 +147,12 @@ const BLOCKED: LossRule = LossRule {
           UPDATE litepost_cursor SET acked = min(acked, max(start_after, $oldest - 1)), acked_above = '',
             adjusted = $settled + start_after - min(acked, max(start_after, $oldest - 1)) WHERE $unsettled > 0;
           $fence",
-    message: "the state of {n} waiting events. Their destinations read the log again, so events may be repeated. A \
-              SQL destination that has passed one of them stops until you run `litepost adopt`",
+    message: |count| {
+        hint!(
+            "the state of {count} waiting events. Their destinations read the log again, so events may be repeated. A \
+              SQL destination that has passed one of them stops until you run `litepost adopt`"
+        )
+    },
 };
 
 /// Set-aside events return to the log, because their old positions will be used again. A new epoch starts new ledgers.
@@ -174,8 +183,8 @@ const LOG: LossRule = LossRule {
           UPDATE litepost_meta SET value = CAST(value + 1 AS TEXT) WHERE name IN ('epoch', 'routes_version');
           UPDATE litepost_meta SET value = lower(hex(randomblob(8))) WHERE name = 'incarnation';
           $fence",
-    message: "the log, with any undelivered events. Positions start again at 1 in a new epoch, and events that are in \
-              the log now are delivered from the first",
+    message: |_| hint!("the log, with any undelivered events. Positions start again at 1 in a new epoch, and events that are in \
+              the log now are delivered from the first"),
 };
 
 const ASIDE_UPTO: LossRule = LossRule {
@@ -183,7 +192,7 @@ const ASIDE_UPTO: LossRule = LossRule {
     detect: "(SELECT max(seq) FROM litepost_aside) >
             coalesce((SELECT CAST(value AS INTEGER) FROM litepost_meta WHERE name = 'aside_upto'), 0)",
     fix: "INSERT OR REPLACE INTO litepost_meta (name, value) VALUES ('aside_upto', CAST($oldest - 1 AS TEXT))",
-    message: "",
+    message: |_| Hint::default(),
 };
 
 /// [`recount_blocked_groups`] completes the fix.
@@ -196,7 +205,7 @@ const ASIDE: LossRule = LossRule {
                 (SELECT iif(acked_above = '', acked, e.seq) FROM litepost_cursor c
                  WHERE c.destination = d.destination AND c.lane = d.lane)))))",
     fix: "DELETE FROM litepost_unrouted WHERE seq < $oldest; $fence",
-    message: "scheduled, blocked or unrouted events that were set aside",
+    message: |_| hint!("scheduled, blocked or unrouted events that were set aside"),
 };
 
 /// Pruning would delete set-aside events that nothing refers to. The relay classifies them again if it has the routes.
@@ -211,7 +220,7 @@ const UNROUTED: LossRule = LossRule {
             AND NOT EXISTS (SELECT 1 FROM litepost_blocked d WHERE $in_line)
             AND NOT EXISTS (SELECT 1 FROM litepost_cursor, litepost_meta WHERE name GLOB 'routes:*');
           DELETE FROM litepost_meta WHERE name = 'routed_upto'",
-    message: "",
+    message: |_| Hint::default(),
 };
 
 /// A cursor passes a gap only after an operator has accepted it.
@@ -222,7 +231,7 @@ const GAPS: LossRule = LossRule {
           SELECT previous + 1, seq - 1, $now, 'repair'
           FROM (SELECT seq, lag(seq) OVER (ORDER BY seq) AS previous FROM litepost_outbox)
           WHERE seq > previous + 1 AND seq - 1 <= (SELECT max(acked) FROM litepost_cursor)",
-    message: "",
+    message: |_| Hint::default(),
 };
 
 /// Differences go to `purged`, and to the empty topic.
@@ -247,7 +256,7 @@ const COUNTERS: LossRule = LossRule {
             WHERE x.destination = t.destination) WHERE topic = '';
           UPDATE litepost_tally AS t SET again = max(again, delivered + buried), purged = buried -
             (SELECT count(*) FROM litepost_dead x WHERE x.destination = t.destination AND x.topic = t.topic)",
-    message: "some delivery counts by topic",
+    message: |_| hint!("some delivery counts by topic"),
 };
 
 const VERSIONS: LossRule = LossRule {
@@ -258,7 +267,7 @@ const VERSIONS: LossRule = LossRule {
             SELECT topic, key, version FROM litepost_outbox UNION ALL SELECT topic, key, version FROM litepost_aside)
             WHERE version IS NOT NULL AND key IS NOT NULL GROUP BY topic, key
             ON CONFLICT (topic, key) DO UPDATE SET version = max(version, excluded.version)",
-    message: "the versions of keys whose events were pruned. Those versions can be used again",
+    message: |_| hint!("the versions of keys whose events were pruned. Those versions can be used again"),
 };
 
 /// In the order of application.
@@ -357,10 +366,8 @@ pub(super) fn reconcile(
         if has_lost_aside_events {
             recount_blocked_groups(tx)?;
         }
-        if !rule.message.is_empty() {
-            losses
-                .push(RepairLoss { table: rule.table, message: rule.message.replace("{n}", &loss_count.to_string()) });
-        }
+        let loss = RepairLoss { table: rule.table, message: (rule.message)(loss_count) };
+        losses.extend(Some(loss).filter(|loss| !loss.message.is_empty()));
     }
 
     // `litepost_split` held the former lane assignments, without which their ledgers cannot be interpreted. If the
@@ -372,9 +379,8 @@ pub(super) fn reconcile(
 
     let added_letters = runner.query_number(count_letters_sql)? - letters_before;
     if added_letters > 0 {
-        let message = format!(
-            "the state of waiting events. {added_letters} dead letters hold them now: see `litepost dead list`"
-        );
+        let message =
+            hint!("the state of waiting events. {added_letters} dead letters hold them now: see `litepost dead list`");
         losses.push(RepairLoss { table: BLOCKED.table, message });
     }
 
@@ -448,5 +454,5 @@ pub(super) fn replace_identity(tx: &Connection) -> Result<RepairLoss, StoreError
              and other destinations may get them twice"
         );
     }
-    Ok(RepairLoss { table: "litepost_meta", message })
+    Ok(RepairLoss { table: "litepost_meta", message: message.into() })
 }

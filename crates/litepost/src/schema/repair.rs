@@ -2,6 +2,7 @@
 //!
 //! Invariants: a repair is one transaction and is recorded in the audit trail; a sound file is only read.
 
+use litepost_core::Hint;
 use litepost_store::meta;
 use litepost_store::operations::AuditAttribution;
 use rusqlite::{Connection, TransactionBehavior};
@@ -34,7 +35,8 @@ pub struct RepairLoss {
     /// The table that held it.
     pub table: &'static str,
     /// What was lost, and what that means for delivery.
-    pub message: String,
+    #[serde(skip)]
+    pub message: Hint,
 }
 
 impl RepairReport {

@@ -4,6 +4,7 @@
 
 use litepost_core::Seq;
 use litepost_core::statement::STATEMENT_KIND;
+use litepost_store::LaneError;
 use rusqlite::{Connection, OptionalExtension as _, params};
 use serde::Serialize;
 
@@ -36,7 +37,8 @@ pub struct StuckSqloutboxRow {
     /// Failed attempts.
     pub attempts: i64,
     /// The last error.
-    pub error: Option<String>,
+    #[serde(skip)]
+    pub error: Option<LaneError>,
     /// Whether the rest of the table continues, because only the row and later ones of its key wait.
     #[serde(skip)]
     pub is_isolated: bool,
@@ -121,7 +123,7 @@ fn find_stuck_in_log(connection: &Connection, table: &str) -> Result<Vec<StuckSq
                 _ => StuckReason::Rejected,
             },
             attempts: row.get(5)?,
-            error: litepost_store::breaker::message(row.get::<_, Option<String>>(6)?.as_deref()),
+            error: row.get::<_, Option<String>>(6)?.as_deref().map(LaneError::decode),
             is_isolated: row.get(7)?,
         })
     });
@@ -163,7 +165,7 @@ fn find_stuck_in_queue(
         destination: None,
         reason,
         attempts,
-        error,
+        error: error.map(LaneError::new),
         is_isolated: false,
     }))
 }

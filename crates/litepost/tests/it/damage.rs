@@ -4,7 +4,7 @@
 //! `cargo xtask fuzz outbox --minutes N` runs it for longer.
 
 use litepost::log::LogReader;
-use litepost_core::Seq;
+use litepost_core::{HintScope, Seq};
 use proptest::prelude::*;
 
 use crate::damaged::{WHOLE, use_bytes, write_over};
@@ -40,7 +40,7 @@ fn a_page_whose_rows_are_out_of_order_is_damage_and_not_a_circle() {
     let mut log = LogReader::open(&file.path).unwrap();
     let error = log.read_after(Seq(0), 64, 1 << 20).unwrap_err();
     assert!(matches!(error, litepost::StoreError::Corrupt { .. }), "{error}");
-    assert!(error.hint().contains("integrity_check"), "{}", error.hint());
+    assert!(error.hint().render(&HintScope::default()).contains("integrity_check"), "{:?}", error.hint());
 }
 
 proptest! {

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::Command;
 
 use litepost::{EnqueueError, NewEvent, Outbox};
-use litepost_core::{BindValue, Seq};
+use litepost_core::{BindValue, HintScope, Seq};
 use rusqlite::TransactionBehavior;
 
 use crate::support::{count, file, file_with, fill, open};
@@ -180,7 +180,10 @@ fn no_error_repeats_the_payload() {
     let tx = app.transaction().unwrap();
     for event in [NewEvent::new("", "secret"), NewEvent::new("t", "secret").version(3)] {
         let error = litepost::enqueue(&tx, &event).unwrap_err();
-        assert!(!format!("{error} {error:?} {}", error.hint()).contains("secret"), "{error:?}");
+        assert!(
+            !format!("{error} {error:?} {}", error.hint().render(&HintScope::default())).contains("secret"),
+            "{error:?}"
+        );
     }
 }
 

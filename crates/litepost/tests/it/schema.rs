@@ -5,6 +5,7 @@ use std::sync::Barrier;
 use litepost::connection::{self, AccessMode, ConnectionOptions};
 use litepost::schema::{self, SchemaState};
 use litepost::{NewEvent, StoreError};
+use litepost_core::HintScope;
 use rusqlite::Connection;
 
 use crate::support::{file_with, fill, open};
@@ -151,7 +152,14 @@ fn a_missing_setting_turns_off_no_guarantee() {
         "DELETE FROM litepost_schema",
     ] {
         app.execute_batch(damage).unwrap();
-        assert!(schema::require_current(&app).unwrap_err().hint().contains("litepost migrate"), "{damage}");
+        assert!(
+            schema::require_current(&app)
+                .unwrap_err()
+                .hint()
+                .render(&HintScope::default())
+                .contains("litepost migrate"),
+            "{damage}"
+        );
         assert_eq!(schema::repair(&mut app).unwrap().1.recreated.len(), 1, "{damage}");
         assert!(app.execute(insert, ["c"]).is_err(), "{damage}");
     }
@@ -342,7 +350,7 @@ fn an_unmigrated_database_is_told_to_the_producer() {
     let tx = plain.transaction().unwrap();
     let error = litepost::enqueue(&tx, &NewEvent::new("t", "p")).unwrap_err();
     assert_eq!(error.to_string(), "the database has no litepost_outbox table");
-    assert!(error.hint().contains("litepost migrate"));
+    assert!(error.hint().render(&HintScope::default()).contains("litepost migrate"));
 }
 
 /// A file after the next migration, which replaces an index of the relay and records `setting`.

@@ -9,6 +9,7 @@ use std::process::{Command, Output, Stdio};
 use litepost::connection::{self, AccessMode, ConnectionOptions};
 use litepost::schema::{self, SchemaState};
 use litepost::{Durability, EnqueueError, Enqueued, GroupWriter, NewEvent, Outbox, StoreError};
+use litepost_core::hint;
 use rusqlite::Connection;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
@@ -67,7 +68,7 @@ fn another_process() {
             let error = Outbox::open(path).unwrap_err();
             let reason = "unable to open database file";
             assert_eq!(error.to_string(), format!("{} cannot be opened: {reason}", path.display()));
-            assert_eq!(error.hint(), "check the permissions of the file, and make its directory writable");
+            assert_eq!(error.hint(), hint!("check the permissions of the file, and make its directory writable"));
         }
         "read-only folder, rollback journal" => {
             let mut outbox = Outbox::open(path).unwrap();

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
 use litepost::{Durability, enqueue};
-use litepost_core::{HeaderFilter, Outcome, Seq, TopicFilter, Unavailable};
+use litepost_core::{HeaderFilter, HintScope, Outcome, Seq, TopicFilter, Unavailable, hint};
 use litepost_relay::config::LoadPurpose;
 use litepost_relay::relay::{DestinationConfig, OutboxConfig, Relay, RelayConfig, SourceConfig, StartPosition};
 use litepost_relay::sink::{Batch, Sink, SinkContext, SinkFactory};
@@ -45,8 +45,8 @@ pub(crate) struct BenchTarget {
 }
 
 /// The destination of this name: `app.name`.
-pub(crate) fn find(config: Option<&Path>, name: &str) -> Result<BenchTarget, CommandError> {
-    let config = places::config(config, LoadPurpose::Deliver)?;
+pub(crate) fn find(config: Option<&Path>, name: &str, scope: &mut HintScope) -> Result<BenchTarget, CommandError> {
+    let config = places::config(config, LoadPurpose::Deliver, scope)?;
     let relay = config.relay();
     let mut known = Vec::new();
     for source in relay.sources {
@@ -102,7 +102,7 @@ impl BenchTarget {
         if report.delivered() < i64::from(events) {
             return Err(CommandError::user(
                 format!("{destination} accepted {} of {events} events", report.delivered()),
-                "run `litepost check --connect`, and check that the destination accepts --payload and --type",
+                hint!("run `litepost check --connect`, and check that the destination accepts --payload and --type"),
             ));
         }
         let stop = CancellationToken::new();
@@ -155,7 +155,7 @@ fn confirmed(seen: &ConfirmationTimes, seq: Seq, began: Instant) -> Result<Insta
         if began.elapsed() > PATIENCE {
             return Err(CommandError::user(
                 format!("an event was not confirmed within {} seconds", PATIENCE.as_secs()),
-                "run `litepost check --connect` to test the destination",
+                hint!("run `litepost check --connect` to test the destination"),
             ));
         }
         std::thread::sleep(Duration::from_micros(200));

@@ -9,9 +9,10 @@ use std::time::Duration;
 use litepost::connection::{self, AccessMode};
 use litepost_relay::config::OnCopy;
 use litepost_relay::stores::OutboxLocation;
+use litepost_store::LaneError;
 
 use litepost::schema::SchemaState;
-use litepost_core::Lane;
+use litepost_core::{Hint, HintScope, Lane, hint};
 use litepost_relay::config::{Config, Destination, OutboxFile, StartSetting};
 use litepost_relay::inspect::{FindingKind, InspectionFinding};
 use litepost_relay::replica::ReplicaProgress;
@@ -27,7 +28,7 @@ use crate::store;
 
 /// The findings for one destination or outbox.
 #[derive(Serialize)]
-pub(super) struct ConnectionReport {
+pub(super) struct ConnectionReport<Text = Hint> {
     /// An outbox file or a destination.
     place: String,
     /// Whether it is an outbox in SQLite.
@@ -43,17 +44,29 @@ pub(super) struct ConnectionReport {
     /// Where an event could arrive twice.
     #[serde(skip_serializing_if = "Option::is_none")]
     duplicates: Option<&'static str>,
-    findings: Vec<InspectionFinding>,
+    findings: Vec<InspectionFinding<Text>>,
 }
 
 impl ConnectionReport {
+    fn render(self, scope: &HintScope) -> ConnectionReport<String> {
+        let Self { place, is_file, kind, reachable, acknowledged, duplicates, findings } = self;
+        let findings = findings.iter().map(|finding| finding.render(scope)).collect();
+        ConnectionReport { place, is_file, kind, reachable, acknowledged, duplicates, findings }
+    }
+}
+
+impl ConnectionReport<String> {
     pub(super) fn count(&self, kind: FindingKind) -> usize {
         self.findings.iter().filter(|finding| finding.kind == kind).count()
     }
 }
 
 /// Inspects the outboxes, and then the destinations concurrently.
-pub(super) fn inspect_all(config: &Config, any_file_system: bool) -> Result<Vec<ConnectionReport>, CommandError> {
+pub(super) fn inspect_all(
+    config: &Config,
+    any_file_system: bool,
+    scope: &HintScope,
+) -> Result<Vec<ConnectionReport<String>>, CommandError> {
     let files: Arc<[OutboxFile]> = config.files().into();
     let mut looked: Vec<ConnectionReport> =
         files.iter().map(|file| source(file, obstacles::on_copy_setting(config, file), any_file_system)).collect();
@@ -79,8 +92,10 @@ pub(super) fn inspect_all(config: &Config, any_file_system: bool) -> Result<Vec<
             let (destination, context) = (destination.clone(), context(destination, &files));
             let renamed = litepost_relay::rename::findings(config, &destination);
             let files = Arc::clone(&files);
+            let scope = scope.clone();
             looks.spawn(async move {
-                let (mut looked, renamed) = tokio::join!(target(&destination, &context, &files, on_copy), renamed);
+                let (mut looked, renamed) =
+                    tokio::join!(target(&destination, &context, &files, on_copy, &scope), renamed);
                 looked.findings.extend(renamed);
                 (at, looked)
             });
@@ -91,7 +106,7 @@ pub(super) fn inspect_all(config: &Config, any_file_system: bool) -> Result<Vec<
     });
     runtime.shutdown_timeout(Duration::from_millis(500));
     looked.extend(found.into_iter().map(|(_, looked)| looked));
-    Ok(looked)
+    Ok(looked.into_iter().map(|report| report.render(scope)).collect())
 }
 
 /// Who asks: as the relay would for the first lane, but with no token.
@@ -135,6 +150,7 @@ async fn target(
     context: &SinkContext,
     files: &[OutboxFile],
     on_copy: OnCopy,
+    scope: &HintScope,
 ) -> ConnectionReport {
     let patience = Duration::from_millis(u64::try_from(destination.policy.timeout_ms).unwrap_or(0));
     let found = tokio::time::timeout(patience, destination.factory.inspect(context)).await;
@@ -146,7 +162,9 @@ async fn target(
             }
             (true, findings)
         }
-        Ok(Err(why)) => (false, vec![InspectionFinding::broken(output::harmless(&why.message), "")]),
+        Ok(Err(why)) => {
+            (false, vec![InspectionFinding::broken(output::harmless(&LaneError::from(why).render(scope)), "")])
+        }
         Err(_) => {
             let message = format!("no answer within {} ms", patience.as_millis());
             (false, vec![InspectionFinding::broken(message, "check the destination, or raise timeout")])
@@ -236,7 +254,7 @@ fn cursors(file: &OutboxFile, status: &FileStatus, findings: &mut Vec<Inspection
                     known.destination,
                     output::agreeing(known.pending, "event is", "events are")
                 ),
-                format!("if no other relay delivers to it, remove it with `litepost forget {}`", known.destination),
+                hint!("if no other relay delivers to it, remove it with `litepost forget {}`", known.destination),
             ));
         }
     }
@@ -250,7 +268,7 @@ fn is_old_queue(path: &Path) -> bool {
         })
 }
 
-pub(super) fn print_reports(out: &mut BufferedStdout, looked: &[ConnectionReport]) -> Result<(), CommandError> {
+pub(super) fn print_reports(out: &mut BufferedStdout, looked: &[ConnectionReport<String>]) -> Result<(), CommandError> {
     out.line("\nWhat a relay would do (nothing was changed):")?;
     for place in looked {
         let kind = place.kind.map_or_default(|kind| format!(" ({kind})"));
@@ -272,7 +290,7 @@ pub(super) fn print_reports(out: &mut BufferedStdout, looked: &[ConnectionReport
             };
             out.line(format_args!("  {word}{}", output::harmless(&finding.message)))?;
             if !finding.hint.is_empty() {
-                out.line(format_args!("    hint: {}", crate::hints::complete(&finding.hint)))?;
+                out.line(format_args!("    hint: {}", finding.hint))?;
             }
         }
     }

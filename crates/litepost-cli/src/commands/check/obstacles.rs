@@ -10,6 +10,7 @@ use litepost::location::{beside, directory};
 use litepost::schema::{self, SchemaState};
 use litepost::sqloutbox::{self, DrainLock, LOCK_FILE};
 use litepost::{StoreError, wal_sharing};
+use litepost_core::hint;
 use litepost_relay::config::{Config, OnCopy};
 use litepost_relay::config::{DeliveryPolicy, Destination, OutboxFile, StartSetting};
 use litepost_relay::inspect::InspectionFinding;
@@ -67,8 +68,7 @@ pub(super) fn inspect_outbox(
     // Restrict the suggested commands to this file.
     let database = path.to_string_lossy();
     for finding in &mut findings {
-        finding.message = crate::hints::for_outbox(&finding.message, &database);
-        finding.hint = crate::hints::for_outbox(&finding.hint, &database);
+        finding.hint = std::mem::take(&mut finding.hint).about(&database);
     }
     findings
 }
@@ -124,10 +124,10 @@ fn inspect_delivery_state(file: &OutboxFile, on_copy: OnCopy) -> Result<Vec<Insp
         let forecast = forecast_routing(&file.location, destination, policy)?;
         if forecast.is_change_postponed {
             let message = format!("{}: {}", destination.name, postponement::SUMMARY);
-            obstacles.push(InspectionFinding::weaker(message, postponement::NEXT_STEP));
+            obstacles.push(InspectionFinding::weaker(message, postponement::next_step()));
         }
         for error in forecast.obstacles {
-            obstacles.push(InspectionFinding::broken(error.to_string(), error.hint_for(&destination.name)));
+            obstacles.push(InspectionFinding::broken(error.to_string(), error.hint()));
         }
     }
     Ok(obstacles)
@@ -219,9 +219,9 @@ pub(super) async fn inspect_ledger(
                     continue;
                 }
                 VerifyProblem::Ledger { found: LedgerProblem::Unreachable { .. }, .. } => {
-                    "check the destination".to_owned()
+                    hint!("check the destination")
                 }
-                _ => crate::hints::for_outbox(&problem.next_step(), &file.location.to_string()),
+                _ => problem.hint().about(&file.location),
             };
             findings.push(InspectionFinding::broken(format!("{}: {problem}", file.location), hint));
         }

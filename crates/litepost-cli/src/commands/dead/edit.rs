@@ -7,6 +7,7 @@ use std::process::Command;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use clap::Args;
+use litepost_core::HintScope;
 use litepost_relay::config::LoadPurpose;
 use litepost_store::StoredValue;
 use litepost_store::dead::DeadFilter;
@@ -51,8 +52,8 @@ pub(super) struct EditCommand {
     json: bool,
 }
 
-pub(super) fn edit(command: &EditCommand) -> Result<(), CommandError> {
-    let selection = command.place.load_usable(LoadPurpose::Look)?;
+pub(super) fn edit(command: &EditCommand, scope: &mut HintScope) -> Result<(), CommandError> {
+    let selection = command.place.load_usable(LoadPurpose::Look, scope)?;
     let (outbox, letter) = find(&selection, &command.dead_id)?;
     let location = &outbox.location;
     let body = NewBody {
@@ -74,11 +75,12 @@ pub(super) fn edit(command: &EditCommand) -> Result<(), CommandError> {
             OperationOutcome::Refused(refused) => refusals.add(location, refused),
             _ => {}
         },
+        scope,
     )?;
 
-    let Some(report) = report else { return refusals.into_edit_result() };
-    print(command, report, left_open)?;
-    refusals.into_result(/* selection */ "")
+    let Some(report) = report else { return refusals.into_edit_result(scope) };
+    print(command, report, left_open, scope)?;
+    refusals.into_result(/* selection */ &[], scope)
 }
 
 fn new_payload(command: &EditCommand, old: &StoredValue) -> Result<Option<StoredValue>, CommandError> {
@@ -110,6 +112,7 @@ fn print(
     command: &EditCommand,
     EditReport { replayed, in_order, payload, headers }: EditReport,
     left_open: usize,
+    scope: &HintScope,
 ) -> Result<(), CommandError> {
     let mut diff = Vec::new();
     match payload {
@@ -150,7 +153,7 @@ fn print(
     } else if replayed.waits {
         out.line("its key is held: it follows the held events once you resume the key")?;
     }
-    print_left_open(&mut out, &command.hands, left_open)?;
+    print_left_open(&mut out, &command.hands, left_open, scope)?;
     out.flush()
 }
 

@@ -2,21 +2,26 @@
 
 use std::collections::BTreeSet;
 
+use litepost_core::{Argument, Hint, HintScope, hint};
 use litepost_relay::stores::OutboxLocation;
 use litepost_store::operations::{RefusedReplay, ReplayRefusal};
 use serde_json::{Value as Json, json};
 
 use crate::failure::CommandError;
 use crate::output::{self, harmless};
-use crate::{hints, report};
+use crate::report;
 
 /// The most dead letters of one outbox that are described.
 const DESCRIBED_MAX: usize = 10;
 /// The most IDs in a suggested command.
 const IDS_MAX: usize = 100;
 
-const IN_DOUBT_HINT: &str = "check the destination's data for each dead letter in `litepost dead list --error-code may_be_applied`, \
-    discard those that it has, and then replay all the others by their IDs, in one command";
+fn in_doubt_hint() -> Hint {
+    hint!(
+        "check the destination's data for each dead letter in `litepost dead list --error-code may_be_applied`, \
+    discard those that it has, and then replay all the others by their IDs, in one command"
+    )
+}
 
 /// The refusals of each outbox.
 #[derive(Default)]
@@ -51,31 +56,38 @@ impl Refusals {
     }
 
     /// Fails if there are any. `selection` are the command's own filters, which stand in for a long list of IDs.
-    pub(in crate::commands) fn into_result(self, selection: &str) -> Result<(), CommandError> {
-        self.fail_with(|refusals| replay_hint(refusals, selection))
+    pub(in crate::commands) fn into_result(
+        self,
+        selection: &[Argument],
+        scope: &HintScope,
+    ) -> Result<(), CommandError> {
+        self.fail_with(|refusals| replay_hint(refusals, selection), scope)
     }
 
     /// As [`Refusals::into_result`], for `dead edit`.
-    pub(super) fn into_edit_result(self) -> Result<(), CommandError> {
-        self.fail_with(|refusals| match refusals[0].reason {
-            ReplayRefusal::HeldByAnother { .. } => "repeat the edit with --in-order, which replays both".to_owned(),
-            ReplayRefusal::InDoubt { .. } | ReplayRefusal::MayBeApplied => IN_DOUBT_HINT.to_owned(),
-            _ => "repeat the edit with --out-of-order if it may overwrite newer data".to_owned(),
-        })
+    pub(super) fn into_edit_result(self, scope: &HintScope) -> Result<(), CommandError> {
+        self.fail_with(
+            |refusals| match refusals[0].reason {
+                ReplayRefusal::HeldByAnother { .. } => hint!("repeat the edit with --in-order, which replays both"),
+                ReplayRefusal::InDoubt { .. } | ReplayRefusal::MayBeApplied => in_doubt_hint(),
+                _ => hint!("repeat the edit with --out-of-order if it may overwrite newer data"),
+            },
+            scope,
+        )
     }
 
-    fn fail_with(self, build_hint: impl Fn(&[RefusedReplay]) -> String) -> Result<(), CommandError> {
+    fn fail_with(self, build_hint: impl Fn(&[RefusedReplay]) -> Hint, scope: &HintScope) -> Result<(), CommandError> {
         let Self(outboxes) = self;
         let mut errors: Vec<CommandError> = outboxes
             .into_iter()
             .map(|(location, refusals)| {
                 let error = CommandError::user(describe(&refusals), build_hint(&refusals));
-                if hints::has_several_outboxes() { error.about(&location) } else { error }
+                if scope.has_several_outboxes { error.about(&location) } else { error }
             })
             .collect();
 
         let last_error = errors.pop();
-        errors.iter().for_each(report::failure);
+        errors.iter().for_each(|error| report::failure(error, scope));
         last_error.map_or(Ok(()), Err)
     }
 }
@@ -93,7 +105,7 @@ fn describe(refusals: &[RefusedReplay]) -> String {
     lines.join("\n")
 }
 
-fn replay_hint(refusals: &[RefusedReplay], selection: &str) -> String {
+fn replay_hint(refusals: &[RefusedReplay], selection: &[Argument]) -> Hint {
     let is_held = |refusal: &&RefusedReplay| {
         matches!(
             refusal.reason,
@@ -113,29 +125,29 @@ fn replay_hint(refusals: &[RefusedReplay], selection: &str) -> String {
             _ => out_of_order_ids.extend([refusal.dead_id]),
         }
     }
-    let list = |ids: &BTreeSet<i64>| ids.iter().map(i64::to_string).collect::<Vec<_>>().join(" ");
+    let list = |ids: &BTreeSet<i64>| Vec::from_iter(ids.iter().map(|id| Argument::Value(id.to_string())));
 
     let mut steps = Vec::new();
     if refusals
         .iter()
         .any(|refusal| matches!(refusal.reason, ReplayRefusal::InDoubt { .. } | ReplayRefusal::MayBeApplied))
     {
-        steps.push(IN_DOUBT_HINT.to_owned());
+        steps.push(in_doubt_hint());
     }
     if !ids_with_holders.is_empty() {
-        steps.push(format!("run `litepost dead replay {}` to replay them together", list(&ids_with_holders)));
+        steps.push(hint!("run `litepost dead replay {..}` to replay them together", list(&ids_with_holders)));
     }
     if refusals.iter().any(|refusal| refusal.reason == ReplayRefusal::PossiblyOvertaken) {
-        steps.push("a relay finds out what is applied, so try again once it delivers".to_owned());
+        steps.push(hint!("a relay finds out what is applied, so try again once it delivers"));
     }
     if !out_of_order_ids.is_empty() {
         let is_listed = out_of_order_ids.len() <= IDS_MAX || selection.is_empty();
         let [replayed, discarded] =
             [&out_of_order_ids, &misplaced_ids].map(|ids| if is_listed { list(ids) } else { selection.to_owned() });
-        steps.push(format!(
-            "if an older event may overwrite newer data, run `litepost dead replay {replayed} --out-of-order`; if it is outdated, \
-             run `litepost dead discard {discarded}`"
+        steps.push(hint!(
+            "if an older event may overwrite newer data, run `litepost dead replay {replayed..} --out-of-order`; if it is outdated, \
+             run `litepost dead discard {discarded..}`"
         ));
     }
-    steps.join("; ")
+    Hint::join(steps, "; ")
 }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use clap::Args;
+use litepost_core::{Argument, HintScope, hint};
 use litepost_relay::stores::OutboxLocation;
 use litepost_store::dead::{DeadFilter, ReplayPreview};
 use litepost_store::operations::{
@@ -63,10 +64,11 @@ fn rate(text: &str) -> Result<f64, String> {
 
 impl ReplayCommand {
     fn refuse_shared_key(&self, outboxes: &[&SelectedOutbox]) -> Result<(), CommandError> {
-        let in_order = if self.in_order { " --in-order" } else { "" };
-        let out_of_order = if self.out_of_order { " --out-of-order" } else { "" };
-        let rate = self.rate.map_or_default(|rate| format!(" --rate={rate}"));
-        self.which.refuse_shared_key(outboxes, &format!("dead replay{in_order}{out_of_order}{rate}"), &self.hands)
+        let flags = [("replay", true), ("--in-order", self.in_order), ("--out-of-order", self.out_of_order)];
+        let mut arguments =
+            Vec::from_iter(flags.into_iter().filter(|(_, is_given)| *is_given).map(|(flag, _)| Argument::word(flag)));
+        arguments.extend(self.rate.map(|rate| Argument::Joined("--rate".into(), rate.to_string())));
+        self.which.refuse_shared_key(outboxes, arguments, &self.hands)
     }
 
     fn replays_all_held_keys(&self) -> bool {
@@ -88,7 +90,13 @@ struct ReplayProgress {
 }
 
 impl ReplayProgress {
-    fn add(&mut self, command: &ReplayCommand, location: &OutboxLocation, outcome: OperationOutcome) {
+    fn add(
+        &mut self,
+        command: &ReplayCommand,
+        location: &OutboxLocation,
+        outcome: OperationOutcome,
+        scope: &HintScope,
+    ) {
         if let OperationOutcome::Refused(refusals) = outcome {
             return self.refusals.add(location, refusals);
         }
@@ -108,12 +116,12 @@ impl ReplayProgress {
                 document
             }));
         } else if self.printed.is_ok() {
-            self.printed = print_replayed(command, location, replayed);
+            self.printed = print_replayed(command, location, replayed, scope);
         }
     }
 }
 
-pub(super) fn replay(command: &ReplayCommand) -> Result<(), CommandError> {
+pub(super) fn replay(command: &ReplayCommand, scope: &mut HintScope) -> Result<(), CommandError> {
     if command.in_order && command.rate.is_some() {
         let message = "--rate cannot slow a replay in order, which releases a key's events at once";
         let hint = "omit --rate, and set rate_limit on the destination if it needs one";
@@ -134,20 +142,23 @@ pub(super) fn replay(command: &ReplayCommand) -> Result<(), CommandError> {
         preview: ReplayPreview::default(),
         printed: Ok(()),
     };
-    let selection = command.place.load_with_settings(DopplerWait::Brief)?;
+    let selection = command.place.load_with_settings(DopplerWait::Brief, scope)?;
     let results = match &command.which.by.destination {
-        Some(destination) if command.in_order => replay_in_order(command, &selection, destination, &mut replays)?,
-        _ => replay_in_files(command, &selection, &mut replays)?,
+        Some(destination) if command.in_order => {
+            replay_in_order(command, &selection, destination, &mut replays, scope)?
+        }
+        _ => replay_in_files(command, &selection, &mut replays, scope)?,
     };
 
     let refusals = std::mem::take(&mut replays.refusals);
     let has_partial_work = replays.count > 0 || !refusals.is_empty();
-    let result =
-        results.with_partial_work(has_partial_work).finish(|results| summarize(command, replays, &refusals, results));
+    let result = results
+        .with_partial_work(has_partial_work)
+        .finish(|results| summarize(command, replays, &refusals, results, scope), scope);
 
-    let refusal_result = refusals.into_result(&command.which.filter_arguments());
+    let refusal_result = refusals.into_result(&command.which.filter_arguments(), scope);
     if let (Err(_), Err(refusal)) = (&result, &refusal_result) {
-        report::failure(refusal);
+        report::failure(refusal, scope);
     }
     result.and(refusal_result)
 }
@@ -156,6 +167,7 @@ fn replay_in_files(
     command: &ReplayCommand,
     selection: &OutboxSelection,
     replays: &mut ReplayProgress,
+    scope: &HintScope,
 ) -> Result<FileResults, CommandError> {
     let (letters, outboxes) = command.which.resolve(selection.existing())?;
     let interval = command.rate.map(|rate| Duration::try_from_secs_f64(1.0 / rate).unwrap_or(Duration::MAX));
@@ -165,8 +177,8 @@ fn replay_in_files(
     command.refuse_shared_key(&outboxes)?;
 
     Ok(file_loop::run(selection, &outboxes, |outbox| {
-        let add_outcome = |outcome| replays.add(command, &outbox.location, outcome);
-        command.hands.run_replay(outbox, command.taking, &operation, &DeadFilter::default(), add_outcome)?;
+        let add_outcome = |outcome| replays.add(command, &outbox.location, outcome, scope);
+        command.hands.run_replay(outbox, command.taking, &operation, &DeadFilter::default(), add_outcome, scope)?;
         Ok(())
     }))
 }
@@ -176,16 +188,17 @@ fn replay_in_order(
     selection: &OutboxSelection,
     destination: &str,
     replays: &mut ReplayProgress,
+    scope: &HintScope,
 ) -> Result<FileResults, CommandError> {
     let filters = &command.which.by;
-    let scope = match (&filters.key, &filters.topic) {
+    let group = match (&filters.key, &filters.topic) {
         (Some(key), _) => OperationScope::Key(key.clone()),
         (None, Some(topic)) => OperationScope::Topic(topic.clone()),
         (None, None) => OperationScope::Destination,
     };
     let operation = Operation::ReplayInOrder {
         destination: destination.into(),
-        scope: scope.clone(),
+        scope: group.clone(),
         out_of_order: command.out_of_order,
     };
     operation.validate()?;
@@ -199,7 +212,7 @@ fn replay_in_order(
     let (letters, mut outboxes) = command.which.resolve(outboxes)?;
     command.refuse_shared_key(&outboxes)?;
     if outboxes.len() > 1 {
-        let (chosen_outboxes, other_outboxes) = split_by_letters(outboxes, destination, &scope, &letters.filter)?;
+        let (chosen_outboxes, other_outboxes) = split_by_letters(outboxes, destination, &group, &letters.filter)?;
         if command.replays_all_held_keys() {
             replays.left_open += count_open_letters(&other_outboxes, destination)?;
         }
@@ -207,8 +220,9 @@ fn replay_in_order(
     }
 
     Ok(file_loop::run(selection, &outboxes, |outbox| {
-        let add_outcome = |outcome| replays.add(command, &outbox.location, outcome);
-        let left_open = command.hands.run_replay(outbox, command.taking, &operation, &letters.filter, add_outcome)?;
+        let add_outcome = |outcome| replays.add(command, &outbox.location, outcome, scope);
+        let left_open =
+            command.hands.run_replay(outbox, command.taking, &operation, &letters.filter, add_outcome, scope)?;
         replays.left_open += left_open;
         Ok(())
     }))
@@ -249,23 +263,32 @@ fn count_open_letters(outboxes: &[&SelectedOutbox], destination: &str) -> Result
 }
 
 /// Reports the dead letters that a replay in order has left out, if there are any.
-pub(super) fn print_left_open(out: &mut BufferedStdout, audit: &AuditArgs, count: usize) -> Result<(), CommandError> {
+pub(super) fn print_left_open(
+    out: &mut BufferedStdout,
+    audit: &AuditArgs,
+    count: usize,
+    scope: &HintScope,
+) -> Result<(), CommandError> {
     if count == 0 {
         return Ok(());
     }
-    out.line(crate::hints::complete(&format!(
-        "{} {} open (skipped earlier, paused, in doubt, or not selected); see `litepost dead list`",
-        audit.would("left", "would leave"),
-        output::count(count, "other dead letter"),
-    )))
+    out.line(
+        hint!(
+            "{} {} open (skipped earlier, paused, in doubt, or not selected); see `litepost dead list`",
+            audit.would("left", "would leave"),
+            output::count(count, "other dead letter"),
+        )
+        .render(scope),
+    )
 }
 
 fn print_replayed(
     command: &ReplayCommand,
     location: &OutboxLocation,
     replayed: &[ReplayedDeadLetter],
+    scope: &HintScope,
 ) -> Result<(), CommandError> {
-    let prefix = output::outbox_prefix(location, crate::hints::has_several_outboxes());
+    let prefix = output::outbox_prefix(location, scope.has_several_outboxes);
     let mut out = BufferedStdout::new();
     for one in replayed {
         out.line(format_args!(
@@ -286,6 +309,7 @@ fn summarize(
     replays: ReplayProgress,
     refusals: &Refusals,
     results: &FileResults,
+    scope: &HintScope,
 ) -> Result<(), CommandError> {
     replays.printed?;
     if command.json {
@@ -301,11 +325,14 @@ fn summarize(
     }
     match replays.waiting {
         0 => {}
-        waiting => out.line(format_args!(
-            "{} {} behind a paused or held key; `litepost status` shows how to release it",
-            output::count(waiting, "replayed event"),
-            command.hands.would("will wait", "would wait"),
-        ))?,
+        waiting => out.line(
+            hint!(
+                "{} {} behind a paused or held key; `litepost status` shows how to release it",
+                output::count(waiting, "replayed event"),
+                command.hands.would("will wait", "would wait"),
+            )
+            .render(scope),
+        )?,
     }
     match replays.count {
         0 if !refusals.is_empty() => {}
@@ -333,7 +360,7 @@ fn summarize(
         }
         _ => {}
     }
-    print_left_open(&mut out, &command.hands, replays.left_open)?;
+    print_left_open(&mut out, &command.hands, replays.left_open, scope)?;
     out.flush()
 }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use clap::Args;
-use litepost_core::Millis;
+use litepost_core::{Argument, Millis, hint};
 use litepost_relay::stores::OutboxLocation;
 use litepost_store::dead::DeadFilter;
 use litepost_store::operations::{CommandSelector, DeadLetters};
@@ -13,7 +13,7 @@ use crate::operation_args::AuditArgs;
 use crate::output::harmless;
 use crate::places::{self, OutboxSelection, SelectedOutbox};
 use crate::shared_key::AllFilesArgs;
-use crate::{flags, hints, store};
+use crate::{flags, store};
 
 /// Dead letters, by number or by what they have in common.
 #[derive(Clone, Debug, Args)]
@@ -89,7 +89,7 @@ impl DeadFilterArgs {
 
 impl DeadSelectionArgs {
     /// The selection as command-line arguments; empty if it is by IDs.
-    pub(super) fn filter_arguments(&self) -> String {
+    pub(super) fn filter_arguments(&self) -> Vec<Argument> {
         let DeadFilterArgs { destination, topic, key, kind, why, error_code, since, until } = self.by.clone();
         let time = |time: Option<Millis>| Some(jiff::Timestamp::from_millisecond(time?.0).ok()?.to_string());
         let values = [
@@ -104,16 +104,16 @@ impl DeadSelectionArgs {
             ("same-error-as", self.same_error_as.map(|dead_id| dead_id.to_string())),
         ];
 
-        let flags = values.into_iter().filter_map(|(name, value)| Some(format!("--{name}={}", hints::quoted(&value?))));
-        let flags = flags.chain(self.all.then(|| "--all".to_owned())).chain(self.files.to_flag());
-        if self.ids.is_empty() { flags.collect::<Vec<_>>().join(" ") } else { String::new() }
+        let flags = values.into_iter().filter_map(|(name, value)| Some(Argument::Joined(format!("--{name}"), value?)));
+        let flags = flags.chain(self.all.then(|| Argument::word("--all"))).chain(self.files.to_flag());
+        if self.ids.is_empty() { flags.collect() } else { Vec::new() }
     }
 
-    /// Fails if `--key` selects open dead letters in several tenants' files. `command` has the other arguments.
+    /// Fails if `--key` selects open dead letters in several tenants' files. `arguments` are the others of `litepost dead`.
     pub(super) fn refuse_shared_key(
         &self,
         outboxes: &[&SelectedOutbox],
-        command: &str,
+        mut arguments: Vec<Argument>,
         audit: &AuditArgs,
     ) -> Result<(), CommandError> {
         let filter = DeadFilter { done: Some(false), limit: 1, ..self.by.filter() };
@@ -123,7 +123,8 @@ impl DeadSelectionArgs {
 
         let ambiguity = self.files.find_ambiguity(self.by.key.as_deref(), outboxes, has_letter)?;
         ambiguity.map_or(Ok(()), |ambiguity| {
-            Err(ambiguity.into_error(&format!("{command} {}", self.filter_arguments()), audit))
+            arguments.extend(self.filter_arguments());
+            Err(ambiguity.into_error("dead", arguments, audit))
         })
     }
 
@@ -171,7 +172,7 @@ pub(super) fn of_event(outboxes: &[OutboxLocation], id: &str) -> Result<(OutboxL
     }
     let Some((location, newest)) = found.pop() else {
         let message = format!("no dead letter has the ID or event id {}", harmless(id));
-        return Err(CommandError::user(message, "run `litepost dead list` to see the IDs"));
+        return Err(CommandError::user(message, hint!("run `litepost dead list` to see the IDs")));
     };
     if !found.is_empty() {
         return Err(several_outboxes());

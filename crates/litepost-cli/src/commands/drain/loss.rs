@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use litepost_core::DeliveryStop;
+use litepost_core::HintScope;
 use litepost_store::StoreError;
 use litepost_store::breaker::BreakerState;
 use litepost_store::operations::loss_check;
@@ -15,7 +15,7 @@ use crate::commands::lost::{self, LossCheckOutcome};
 use crate::failure::CommandError;
 use crate::output::{self, harmless};
 use crate::places::{self, OutboxSelection, SelectedOutbox};
-use crate::{clock, hints, replicas, report, store};
+use crate::{clock, replicas, report, store};
 
 /// The time between two attempts to connect from here.
 const RECONNECT_EVERY: Duration = Duration::from_secs(2);
@@ -26,11 +26,12 @@ pub(super) fn require_none(
     selection: &OutboxSelection,
     outboxes: &[&SelectedOutbox],
     remaining_time: impl Fn() -> Duration,
+    scope: &HintScope,
 ) -> Result<(), CommandError> {
     let check = LossCheck { command, selection };
-    let unchecked = check.check_directly(outboxes)?;
+    let unchecked = check.check_directly(outboxes, scope)?;
     if !unchecked.is_empty() {
-        check.wait_for_relay(unchecked, remaining_time)?;
+        check.wait_for_relay(unchecked, remaining_time, scope)?;
     }
     outboxes.iter().try_for_each(|outbox| lost::warn_of_earlier_loss(&outbox.location, &command.destination))
 }
@@ -42,7 +43,11 @@ struct LossCheck<'a> {
 
 impl<'a> LossCheck<'a> {
     /// Connects to the destination. Returns the outboxes whose ledger could not be read.
-    fn check_directly(&self, outboxes: &[&'a SelectedOutbox]) -> Result<Vec<&'a SelectedOutbox>, CommandError> {
+    fn check_directly(
+        &self,
+        outboxes: &[&'a SelectedOutbox],
+        scope: &HintScope,
+    ) -> Result<Vec<&'a SelectedOutbox>, CommandError> {
         let destination = &self.command.destination;
         let mut unchecked = Vec::new();
         for &outbox in outboxes {
@@ -53,12 +58,12 @@ impl<'a> LossCheck<'a> {
                 continue;
             }
 
-            match lost::check_for_loss(self.selection, outbox, destination)? {
-                LossCheckOutcome::Lost(failure) if hints::has_several_outboxes() => return Err(failure.about(location)),
+            match lost::check_for_loss(self.selection, outbox, destination, scope)? {
+                LossCheckOutcome::Lost(failure) if scope.has_several_outboxes => return Err(failure.about(location)),
                 LossCheckOutcome::Lost(failure) => return Err(failure),
                 LossCheckOutcome::Accepted(loss) => {
-                    let prefix = output::outbox_prefix(location, hints::has_several_outboxes());
-                    report::say(&format!("warning: {prefix}{}", hints::for_outbox(&loss, &location.to_string())));
+                    let prefix = output::outbox_prefix(location, scope.has_several_outboxes);
+                    report::say(&format!("warning: {prefix}{}", harmless(&loss.about(location).render(scope))));
                 }
                 LossCheckOutcome::Unknown if has_ledger => unchecked.push(outbox),
                 LossCheckOutcome::Intact | LossCheckOutcome::Unknown => {}
@@ -72,13 +77,14 @@ impl<'a> LossCheck<'a> {
         &self,
         mut unchecked: Vec<&'a SelectedOutbox>,
         remaining_time: impl Fn() -> Duration,
+        scope: &HintScope,
     ) -> Result<(), CommandError> {
         let DrainCommand { destination, hands, taking, .. } = self.command;
         if hands.dry_run {
-            return Err(self.unchecked_error(&unchecked, "a dry run does not ask the relay")?);
+            return Err(self.unchecked_error(&unchecked, "a dry run does not ask the relay", scope)?);
         }
         if self.has_status(&unchecked, |status| status.condition == DestinationCondition::Paused)? {
-            return Err(self.unchecked_error(&unchecked, "no relay connects to it while it is paused")?);
+            return Err(self.unchecked_error(&unchecked, "no relay connects to it while it is paused", scope)?);
         }
 
         report::say(&format!("waiting for a relay to check {} for lost events", harmless(destination)));
@@ -86,7 +92,7 @@ impl<'a> LossCheck<'a> {
             let mut operator = hands.open(&outbox.location, *taking)?.patience(remaining_time().max(CONNECT_EVERY));
             match operator.request_loss_check(destination) {
                 Err(StoreError::LaneHeld { .. }) => {
-                    return Err(self.unchecked_error(&unchecked, "its relay has not answered in time")?);
+                    return Err(self.unchecked_error(&unchecked, "its relay has not answered in time", scope)?);
                 }
                 result => result.map_err(|error| CommandError::from(error).about(&outbox.location))?,
             }
@@ -100,7 +106,7 @@ impl<'a> LossCheck<'a> {
                 state.and_then(|state| loss_check::is_requested(&*state, destination)).unwrap_or(true)
             });
             if connected_at.elapsed() >= RECONNECT_EVERY {
-                unchecked = self.check_directly(&unchecked)?;
+                unchecked = self.check_directly(&unchecked, scope)?;
                 connected_at = clock::start();
             }
             if unchecked.is_empty() {
@@ -111,13 +117,13 @@ impl<'a> LossCheck<'a> {
             let is_late = remaining_time().is_zero();
             if (is_late || self.has_status(&unchecked, has_recorded_stop)?)
                 && let Some(stop) =
-                    problem_of(&places::locations(&unchecked), destination, DestinationCondition::Stopped)?
+                    problem_of(&places::locations(&unchecked), destination, DestinationCondition::Stopped, scope)?
             {
                 let message = harmless(&format!("{destination}: {}", stop.statement()));
                 return Err(CommandError::user(message, harmless(&stop.next_step)));
             }
             if is_late {
-                return Err(self.unchecked_error(&unchecked, "no relay has reached it in time")?);
+                return Err(self.unchecked_error(&unchecked, "no relay has reached it in time", scope)?);
             }
         }
     }
@@ -136,16 +142,21 @@ impl<'a> LossCheck<'a> {
         Ok(false)
     }
 
-    fn unchecked_error(&self, unchecked: &[&SelectedOutbox], reason: &str) -> Result<CommandError, CommandError> {
+    fn unchecked_error(
+        &self,
+        unchecked: &[&SelectedOutbox],
+        reason: &str,
+        scope: &HintScope,
+    ) -> Result<CommandError, CommandError> {
         let destination = &self.command.destination;
         let locations = places::locations(unchecked);
-        self.selection.warn_of_missing_connections("the destination cannot be checked from here");
-        if let Some(outage) = problem_of(&locations, destination, DestinationCondition::Unavailable)? {
+        self.selection.warn_of_missing_connections("the destination cannot be checked from here", scope);
+        if let Some(outage) = problem_of(&locations, destination, DestinationCondition::Unavailable, scope)? {
             report::say(&harmless(&format!("{destination}: {}", outage.statement())));
         }
 
         let names: Vec<String> = locations.iter().map(ToString::to_string).collect();
-        let files = if hints::has_several_outboxes() {
+        let files = if scope.has_several_outboxes {
             format!(" of {}", replicas::abbreviate_list(&names))
         } else {
             String::new()
@@ -162,5 +173,5 @@ impl<'a> LossCheck<'a> {
 /// Whether a relay has stored a stop, with its remedy.
 fn has_recorded_stop(status: &DestinationStatus) -> bool {
     BreakerState::of(&status.state) == BreakerState::Stalled
-        || status.error.as_deref().and_then(DeliveryStop::read).is_some()
+        || status.error.as_ref().is_some_and(|error| error.stop.is_some())
 }

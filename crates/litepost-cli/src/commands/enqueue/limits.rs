@@ -6,13 +6,15 @@ use litepost::StoreError;
 use litepost::connection::{self, AccessMode};
 use litepost::limits::{BYTES_MIN, DEFAULT_MAX_HEADER_BYTES, DEFAULT_MAX_PAYLOAD_BYTES};
 use litepost::schema::{self, SchemaState};
+use litepost_core::{Hint, hint};
 use litepost_relay::stores::OutboxLocation;
 
 use crate::events::EventSizes;
 
 /// What to do about a refusal of [`SizeLimitCache::check`].
-pub(super) const HINT: &str =
-    "send a reference to the data, or raise the limit in the configuration and run `litepost migrate`";
+pub(super) fn hint() -> Hint {
+    hint!("send a reference to the data, or raise the limit in the configuration and run `litepost migrate`")
+}
 
 const UNLIMITED: [i64; 2] = [i64::MAX; 2];
 

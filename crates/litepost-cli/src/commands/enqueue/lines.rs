@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use litepost::{EnqueueError, NewEvent};
+use litepost_core::{Hint, HintScope, hint};
 use litepost_relay::stores::OutboxLocation;
 
 use super::input::{InputItem, LineReader};
@@ -44,7 +45,12 @@ struct EnqueueTotals {
 }
 
 /// Writes every line of `file`.
-pub(super) fn run(command: &EnqueueCommand, place: &OutboxSource, file: &Path) -> Result<(), CommandError> {
+pub(super) fn run(
+    command: &EnqueueCommand,
+    place: &OutboxSource,
+    file: &Path,
+    scope: &HintScope,
+) -> Result<(), CommandError> {
     let (source, size) = input(file)?;
     let stop = if command.atomic {
         crate::stop::immediate_flag()
@@ -64,8 +70,11 @@ pub(super) fn run(command: &EnqueueCommand, place: &OutboxSource, file: &Path) -
         spool: None,
         has_read_dead_letter: false,
     };
-    let outcome =
-        if command.atomic { writer.atomic(input, size.is_none(), &stop, &bar) } else { writer.batches(input, &bar) };
+    let outcome = if command.atomic {
+        writer.atomic(input, size.is_none(), &stop, &bar, scope)
+    } else {
+        writer.batches(input, &bar, scope)
+    };
     bar.finish_and_clear();
     outcome?;
     let totals = &writer.totals;
@@ -103,13 +112,14 @@ fn input(file: &Path) -> Result<(Box<dyn Read + Send>, Option<u64>), CommandErro
     Ok((Box::new(opened), size.is_file().then_some(size.len())))
 }
 
-fn warn_of_dead_letters(line_number: u64) {
+fn warn_of_dead_letters(line_number: u64, scope: &HintScope) {
     report::warning(
         &format!(
             "line {line_number} is a dead letter; it becomes a new event for every destination of its topic, also for those \
              that already have it"
         ),
-        "use `litepost dead replay ID` to send a dead letter only to the destination that missed it",
+        &hint!("use `litepost dead replay ID` to send a dead letter only to the destination that missed it")
+            .render(scope),
     );
 }
 
@@ -156,8 +166,8 @@ enum ParsedInput {
 struct BadLine {
     number: u64,
     why: String,
-    hint: String,
-    exit: fn(String, String) -> CommandError,
+    hint: Hint,
+    exit: fn(String, Hint) -> CommandError,
     /// The last of the lines, from this one on, that may be written or not.
     doubt: Option<u64>,
 }
@@ -169,21 +179,21 @@ impl BadLine {
 
     /// Whether the line is at fault, and not the disk or a lock.
     fn is_users(&self) -> bool {
-        matches!((self.exit)(String::new(), String::new()), CommandError::User { .. })
+        matches!((self.exit)(String::new(), Hint::default()), CommandError::User { .. })
     }
 }
 
 impl LineEnqueuer<'_> {
     /// Batch by batch; a bad line ends it unless it was told to go on.
-    fn batches(&mut self, mut input: LineReader, bar: &ProgressBar) -> Result<(), CommandError> {
+    fn batches(&mut self, mut input: LineReader, bar: &ProgressBar, scope: &HintScope) -> Result<(), CommandError> {
         let most = usize::try_from(self.command.batch).unwrap_or(usize::MAX);
         loop {
-            match self.next(&mut input, bar) {
+            match self.next(&mut input, bar, scope) {
                 Ok(ParsedInput::Line) => {}
-                Ok(ParsedInput::Quiet) => self.flush()?,
+                Ok(ParsedInput::Quiet) => self.flush(scope)?,
                 Ok(ParsedInput::End) => break,
                 Ok(ParsedInput::Stopped) => {
-                    self.flush()?;
+                    self.flush(scope)?;
                     let EnqueueTotals { lines, written, .. } = self.totals;
                     return Err(CommandError::user(
                         format!("stopped by a signal after line {lines}; {} written", output::count(written, "event")),
@@ -191,16 +201,16 @@ impl LineEnqueuer<'_> {
                     ));
                 }
                 Err(bad) => {
-                    self.flush()?;
-                    self.bad(bad)?;
+                    self.flush(scope)?;
+                    self.bad(bad, scope)?;
                 }
             }
             if self.batch.len() >= most || self.batch_bytes >= BATCH_BYTES {
-                self.flush()?;
+                self.flush(scope)?;
                 bar.set_message(output::count(self.totals.written, "event"));
             }
         }
-        self.flush()
+        self.flush(scope)
     }
 
     /// Everything in one transaction. A pipe is read to its end first, so that it cannot hold the write lock.
@@ -210,6 +220,7 @@ impl LineEnqueuer<'_> {
         is_pipe: bool,
         stop: &AtomicBool,
         bar: &ProgressBar,
+        scope: &HintScope,
     ) -> Result<(), CommandError> {
         let location = match self.place {
             OutboxSource::Database(location) => Some(location.clone()),
@@ -219,14 +230,14 @@ impl LineEnqueuer<'_> {
         let location = &location.ok_or_else(|| {
             CommandError::user("--atomic needs one database", "give --database FILE; a transaction cannot span files")
         })?;
-        let mut connection = open::writer(location, false)?;
+        let mut connection = open::writer(location, false, scope)?;
         if is_pipe {
-            input = self.validate_and_spool(input, location, stop, bar)?;
+            input = self.validate_and_spool(input, location, stop, bar, scope)?;
         }
         // Without WAL, the transaction can lock a second connection out.
         self.limits.refresh_limits(location);
         let mut tx = connection.begin()?;
-        while self.next_or_abort(&mut input, stop, bar)? {
+        while self.next_or_abort(&mut input, stop, bar, scope)? {
             for (number, event) in self.batch.drain(..) {
                 match tx.enqueue(&event) {
                     Ok(EnqueueOutcome::Written { .. }) => self.totals.written += 1,
@@ -245,6 +256,7 @@ impl LineEnqueuer<'_> {
         database: &OutboxLocation,
         stop: &AtomicBool,
         bar: &ProgressBar,
+        scope: &HintScope,
     ) -> Result<LineReader, CommandError> {
         let fault = |error: std::io::Error| {
             CommandError::unexpected(format!("cannot write a temporary file: {error}; nothing was written"), SPOOL_HINT)
@@ -253,7 +265,7 @@ impl LineEnqueuer<'_> {
         let file = directory.map_or_else(tempfile::tempfile, tempfile::tempfile_in);
         let mut file = file.map_err(fault)?;
         self.spool = Some(BufWriter::new(file.try_clone().map_err(fault)?));
-        while self.next_or_abort(&mut input, stop, bar)? {
+        while self.next_or_abort(&mut input, stop, bar, scope)? {
             self.batch.clear();
         }
         self.spool.take().map_or(Ok(()), |mut spool| spool.flush()).and_then(|()| file.rewind()).map_err(fault)?;
@@ -268,8 +280,9 @@ impl LineEnqueuer<'_> {
         input: &mut LineReader,
         stop: &AtomicBool,
         bar: &ProgressBar,
+        scope: &HintScope,
     ) -> Result<bool, CommandError> {
-        let step = self.next(input, bar);
+        let step = self.next(input, bar, scope);
         // Also at the end of the input: the same signal may have ended the program that wrote it.
         if stop.load(Ordering::SeqCst) {
             return Err(CommandError::user(
@@ -281,9 +294,9 @@ impl LineEnqueuer<'_> {
     }
 
     /// Reads one line into the batch, if there is one.
-    fn next(&mut self, input: &mut LineReader, bar: &ProgressBar) -> Result<ParsedInput, BadLine> {
+    fn next(&mut self, input: &mut LineReader, bar: &ProgressBar, scope: &HintScope) -> Result<ParsedInput, BadLine> {
         let number = self.totals.lines + 1;
-        let bad = |why: String, hint: &str| BadLine {
+        let bad = |why: String, hint: Hint| BadLine {
             number,
             why,
             hint: hint.to_owned(),
@@ -292,7 +305,7 @@ impl LineEnqueuer<'_> {
         };
         let read = input.read().map_err(|error| BadLine {
             exit: |m, h| CommandError::unexpected(m, h),
-            ..bad(format!("the input cannot be read: {error}"), "check the file and the disk")
+            ..bad(format!("the input cannot be read: {error}"), hint!("check the file and the disk"))
         })?;
         let line = match read {
             InputItem::Line(line) => line,
@@ -302,11 +315,11 @@ impl LineEnqueuer<'_> {
             InputItem::TooLong => {
                 self.totals.lines = number;
                 let why = format!("the line is longer than the limit of {} bytes", self.command.max_line_bytes);
-                return Err(bad(why, "write one JSON object per line, or raise --max-line-bytes"));
+                return Err(bad(why, hint!("write one JSON object per line, or raise --max-line-bytes")));
             }
             InputItem::OutOfMemory => {
                 self.totals.lines = number;
-                return Err(bad("the line does not fit in memory".to_owned(), "write one JSON object per line"));
+                return Err(bad("the line does not fit in memory".to_owned(), hint!("write one JSON object per line")));
             }
         };
         self.totals.lines = number;
@@ -314,14 +327,14 @@ impl LineEnqueuer<'_> {
         if let Some(spool) = &mut self.spool {
             spool.write_all(line).and_then(|()| spool.write_all(b"\n")).map_err(|error| BadLine {
                 exit: |m, h| CommandError::unexpected(m, h),
-                ..bad(format!("cannot write a temporary file: {error}"), SPOOL_HINT)
+                ..bad(format!("cannot write a temporary file: {error}"), SPOOL_HINT.into())
             })?;
         }
         let text = line.strip_prefix("\u{feff}".as_bytes()).unwrap_or(line).trim_ascii();
         if text.is_empty() {
             return Ok(ParsedInput::Line);
         }
-        let (mut header_bytes, mut hint) = (0, "write one JSON object per line; see `litepost enqueue --help`");
+        let (mut header_bytes, mut hint) = (0, hint!("write one JSON object per line; see `litepost enqueue --help`"));
         let mut admit = |topic: &str, sizes: events::EventSizes| {
             header_bytes = sizes.headers;
             if !SizeLimitCache::may_refuse(sizes) {
@@ -330,13 +343,13 @@ impl LineEnqueuer<'_> {
             // A topic without an outbox gets the default limits here, and is reported by `by_file`.
             let outbox = self.place.outbox_for(self.command.app.as_deref(), topic);
             let outbox = outbox.unwrap_or_else(|_| OutboxLocation::File(PathBuf::new()));
-            self.limits.check(&outbox, sizes).inspect_err(|_| hint = limits::HINT)
+            self.limits.check(&outbox, sizes).inspect_err(|_| hint = limits::hint())
         };
         let event = events::parse(text, self.command.topic.as_deref(), self.command.max_nesting, &mut admit);
-        let events::ParsedLine { event, is_dead_letter } =
-            event.map_err(|why| bad(why, std::str::from_utf8(text).map_or("save the input as UTF-8", |_| hint)))?;
+        let events::ParsedLine { event, is_dead_letter } = event
+            .map_err(|why| bad(why, std::str::from_utf8(text).map_or(hint!("save the input as UTF-8"), |_| hint)))?;
         if is_dead_letter && !std::mem::replace(&mut self.has_read_dead_letter, true) {
-            bar.suspend(|| warn_of_dead_letters(number));
+            bar.suspend(|| warn_of_dead_letters(number, scope));
         }
         let bytes = size_of::<NewEvent>() + text.len() + header_bytes.saturating_mul(HEADER_GROWTH);
         self.batch_bytes = self.batch_bytes.saturating_add(bytes);
@@ -345,24 +358,24 @@ impl LineEnqueuer<'_> {
     }
 
     /// Commits the batch, one transaction per outbox file. What a guard refuses is reported by its line.
-    fn flush(&mut self) -> Result<(), CommandError> {
-        let (files, stopped) = self.by_file()?;
+    fn flush(&mut self, scope: &HintScope) -> Result<(), CommandError> {
+        let (files, stopped) = self.by_file(scope)?;
         for (location, events) in files {
             if !self.connections.contains_key(&location) {
-                let connection = open::writer(&location, self.place.makes_files())?;
+                let connection = open::writer(&location, self.place.makes_files(), scope)?;
                 self.connections.insert(location.clone(), connection);
             }
             let Some(connection) = self.connections.get_mut(&location) else { continue };
             for bad in write(&mut **connection, &events, self.command.continue_on_error, &mut self.totals) {
-                self.bad(bad)?;
+                self.bad(bad, scope)?;
             }
         }
-        stopped.map_or(Ok(()), |bad| self.bad(bad))
+        stopped.map_or(Ok(()), |bad| self.bad(bad, scope))
     }
 
     /// The batch by outbox file. Where a bad line ends the command, the lines before it must be the ones written, so
     /// files are then written in the order of the lines; the bad line comes with them, and what stands behind it is dropped.
-    fn by_file(&mut self) -> Result<(LinesByFile, Option<BadLine>), CommandError> {
+    fn by_file(&mut self, scope: &HintScope) -> Result<(LinesByFile, Option<BadLine>), CommandError> {
         let mut files = LinesByFile::new();
         self.batch_bytes = 0;
         for (number, event) in std::mem::take(&mut self.batch) {
@@ -374,7 +387,7 @@ impl LineEnqueuer<'_> {
                     if !self.command.continue_on_error {
                         return Ok((files, Some(bad)));
                     }
-                    self.bad(bad)?;
+                    self.bad(bad, scope)?;
                     continue;
                 }
                 Err(failure) => return Err(failure),
@@ -393,13 +406,13 @@ impl LineEnqueuer<'_> {
     }
 
     /// Reports a bad line, or ends the command with it.
-    fn bad(&mut self, bad: BadLine) -> Result<(), CommandError> {
+    fn bad(&mut self, bad: BadLine, scope: &HintScope) -> Result<(), CommandError> {
         let users = bad.is_users();
         let BadLine { number, why, hint, exit, doubt } = bad;
         if self.command.continue_on_error && users {
             self.totals.bad += 1;
             match self.totals.bad {
-                ..=REPORTS_MAX => report::error(&format!("line {number}: {why}"), &hint),
+                ..=REPORTS_MAX => report::error(&format!("line {number}: {why}"), &hint.render(scope)),
                 count if count == REPORTS_MAX + 1 => {
                     report::error("more bad lines follow", "they are counted at the end");
                 }
@@ -418,7 +431,7 @@ impl LineEnqueuer<'_> {
                 number - 1
             ),
         };
-        Err(exit(format!("line {number}: {why}"), format!("{hint}\n  hint: {before}")))
+        Err(exit(format!("line {number}: {why}"), hint!("{hint}\n  hint: {before}")))
     }
 }
 
@@ -463,9 +476,9 @@ fn write(
 }
 
 fn refused(number: u64, error: &EnqueueError) -> BadLine {
-    let exit: fn(String, String) -> CommandError = match CommandError::from(error.clone()) {
+    let exit: fn(String, Hint) -> CommandError = match CommandError::from(error.clone()) {
         CommandError::User { .. } => |m, h| CommandError::user(m, h),
         _ => |m, h| CommandError::unexpected(m, h),
     };
-    BadLine { number, why: error.to_string(), hint: error.hint().to_owned(), exit, doubt: None }
+    BadLine { number, why: error.to_string(), hint: error.hint(), exit, doubt: None }
 }

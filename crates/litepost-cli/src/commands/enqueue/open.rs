@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use litepost::connection::{self, AccessMode};
+use litepost_core::HintScope;
 use litepost_relay::stores::OutboxLocation;
 use rusqlite::Connection;
 
@@ -10,7 +11,11 @@ use super::producer::Producer;
 use crate::failure::CommandError;
 
 /// A connection that may enqueue. With `make`, a file of a `db_dir` that does not exist is made, as producers do.
-pub(super) fn writer(location: &OutboxLocation, make: bool) -> Result<Box<dyn Producer>, CommandError> {
+pub(super) fn writer(
+    location: &OutboxLocation,
+    make: bool,
+    scope: &HintScope,
+) -> Result<Box<dyn Producer>, CommandError> {
     let open = || -> Result<Box<dyn Producer>, CommandError> {
         match location {
             OutboxLocation::File(path) if make && !path.exists() => Ok(Box::new(new_file(path)?)),
@@ -26,7 +31,7 @@ pub(super) fn writer(location: &OutboxLocation, make: bool) -> Result<Box<dyn Pr
     let producer = open().map_err(|failure| failure.about(location))?;
     // In PostgreSQL the check needs a second connection, and tables that a producer's role may not read.
     if location.file().is_some() {
-        crate::copies::warn_if_copy(location);
+        crate::copies::warn_if_copy(location, scope);
     }
     Ok(producer)
 }

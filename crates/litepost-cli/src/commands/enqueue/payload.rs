@@ -5,6 +5,7 @@ use std::path::Path;
 
 use litepost::NewPayload;
 use litepost::limits::DEFAULT_MAX_PAYLOAD_BYTES;
+use litepost_core::hint;
 use litepost_relay::stores::OutboxLocation;
 
 use crate::failure::CommandError;
@@ -33,7 +34,7 @@ pub(super) fn read_payload_file(file: &Path, outbox: &OutboxLocation) -> Result<
     if bytes.len() as u64 > max_bytes {
         return Err(CommandError::user(
             format!("the payload is larger than max_payload_bytes ({max_bytes} bytes); nothing was written"),
-            "send a reference to it, or raise max_payload_bytes in the configuration and run `litepost migrate`",
+            hint!("send a reference to it, or raise max_payload_bytes in the configuration and run `litepost migrate`"),
         ));
     }
 

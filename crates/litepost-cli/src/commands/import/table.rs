@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use litepost::connection::{self, AccessMode};
 use litepost::schema::{self, SchemaState};
+use litepost_core::HintScope;
 use litepost_relay::config::{Config, LoadPurpose, OutboxFile};
 use litepost_store::meta;
 use rusqlite::Connection;
@@ -38,7 +39,7 @@ struct TableImportReport {
 
 /// Copies the table's unpublished rows into the outbox, and prints a report. If both are in one file, triggers forward
 /// new rows from then on.
-pub(super) fn run(command: &ImportCommand) -> Result<(), CommandError> {
+pub(super) fn run(command: &ImportCommand, scope: &mut HintScope) -> Result<(), CommandError> {
     let access = if command.dry_run { AccessMode::ReadOnly } else { AccessMode::ReadWrite };
     let open_database = |path: &Path| -> Result<Connection, CommandError> {
         let connection = connection::open(path, access)?;
@@ -48,7 +49,7 @@ pub(super) fn run(command: &ImportCommand) -> Result<(), CommandError> {
 
     let mut source = open_database(&command.from)?;
     let mapping = TableMapping::resolve(&source, &command.mapping).map_err(|failure| failure.about(&command.from))?;
-    let (outbox_path, destinations) = choose_outbox(command)?;
+    let (outbox_path, destinations) = choose_outbox(command, scope)?;
 
     let mut separate_outbox = None;
     if canonical_path(&outbox_path) != canonical_path(&command.from) {
@@ -65,7 +66,7 @@ pub(super) fn run(command: &ImportCommand) -> Result<(), CommandError> {
         return Err(CommandError::user(message, "pass that file as --database"));
     }
 
-    let mut plan = read_plan(&source, separate_outbox.as_ref(), &mapping, &destinations)?;
+    let mut plan = read_plan(&source, separate_outbox.as_ref(), &mapping, &destinations, scope)?;
     let outbox = separate_outbox.as_ref().map_or(&source, |outbox| &outbox.connection);
     if schema::version(outbox)? != SchemaState::Absent {
         limits::require_room(outbox, plan.pending, plan.pending_bytes)?;
@@ -86,7 +87,7 @@ pub(super) fn run(command: &ImportCommand) -> Result<(), CommandError> {
         transfer.copy_rows(&[])?;
 
         // Rows may have been inserted before `prepare` stopped the old publisher and began to track new rows.
-        plan = read_plan(&source, separate_outbox.as_ref(), &mapping, &destinations)?;
+        plan = read_plan(&source, separate_outbox.as_ref(), &mapping, &destinations, scope)?;
         transfer.copy_rows(&plan.rows)?;
         // Later rows get a suffix on their integer ids, which SQLite may reuse.
         transfer.stop_keeping_ids()?;
@@ -140,17 +141,18 @@ fn read_plan(
     separate_outbox: Option<&SeparateOutbox>,
     mapping: &TableMapping,
     destinations: &ImportDestinations,
+    scope: &HintScope,
 ) -> Result<plan::ImportPlan, CommandError> {
     let outbox = separate_outbox.map_or(source, |outbox| &outbox.connection);
     if schema::version(outbox)? == SchemaState::Absent {
         let no_outbox = None;
         let copied_rows = [];
-        return plan::read(source, no_outbox, mapping, destinations, &copied_rows);
+        return plan::read(source, no_outbox, mapping, destinations, &copied_rows, scope);
     }
 
     let journal = separate_outbox.map_or(Ok(Vec::new()), SeparateOutbox::read_journal)?;
     let copied_rows: Vec<_> = journal.into_iter().map(|entry| entry.locator).collect();
-    plan::read(source, Some(outbox), mapping, destinations, &copied_rows)
+    plan::read(source, Some(outbox), mapping, destinations, &copied_rows, scope)
 }
 
 fn canonical_path(path: &Path) -> PathBuf {
@@ -159,11 +161,17 @@ fn canonical_path(path: &Path) -> PathBuf {
 
 /// The file that receives the rows, and its configured destinations. It is the table's own file, unless `--database` or
 /// the configuration names only another one.
-fn choose_outbox(command: &ImportCommand) -> Result<(PathBuf, ImportDestinations), CommandError> {
+fn choose_outbox(
+    command: &ImportCommand,
+    scope: &mut HintScope,
+) -> Result<(PathBuf, ImportDestinations), CommandError> {
     let has_config = command.config.is_some() || Config::find(Path::new(".")).is_ok();
     // `Look` loads the configuration without resolving its secrets.
-    let mut outboxes =
-        if has_config { places::config(command.config.as_deref(), LoadPurpose::Look)?.files() } else { Vec::new() };
+    let mut outboxes = if has_config {
+        places::config(command.config.as_deref(), LoadPurpose::Look, scope)?.files()
+    } else {
+        Vec::new()
+    };
 
     let has_path = |outbox: &OutboxFile, path: &Path| {
         outbox.location.file().is_some_and(|file| canonical_path(file) == canonical_path(path))

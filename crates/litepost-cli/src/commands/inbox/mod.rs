@@ -87,7 +87,7 @@ fn wait_for(work: impl Future<Output = Result<(), CommandError>>) -> Result<(), 
 
 impl From<InboxError> for CommandError {
     fn from(error: InboxError) -> Self {
-        let (message, hint) = (error.to_string(), error.hint().to_owned());
+        let (message, hint) = (error.to_string(), error.hint().into());
         match error {
             InboxError::Database { .. } | InboxError::Contended { .. } => Self::Unexpected { message, hint },
             _ => Self::User { message, hint },

@@ -7,6 +7,7 @@ use std::time::{Duration, SystemTime};
 
 use clap::{Args, ValueEnum};
 use indicatif::{ProgressBar, ProgressStyle};
+use litepost_core::hint;
 use litepost_inbox::driver::CleanDriver;
 use litepost_inbox::{
     CleanPlan, Cleaner, CleanupResult, Dialect, Inbox, InboxOptions, MessageId, RedeliveryHorizon, Scope,
@@ -213,7 +214,7 @@ pub(super) async fn forget(forget: &InboxForgetCommand) -> Result<(), CommandErr
     if forgotten == 0 && id.is_some() {
         return Err(CommandError::user(
             "there is no such marker",
-            "run `litepost inbox status --url URL` to list the scopes",
+            hint!("run `litepost inbox status --url URL` to list the scopes"),
         ));
     }
     Ok(())

@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use litepost_core::HintScope;
 use litepost_relay::stores::OutboxLocation;
 use litepost_store::StoreError;
 use litepost_store::operations::Operation;
@@ -29,15 +30,15 @@ struct AdoptReport {
 }
 
 impl AdoptReport {
-    fn report_skipped(&mut self, path: &Path, failure: CommandError) {
-        report::failure(&failure.about(path));
+    fn report_skipped(&mut self, path: &Path, failure: CommandError, scope: &HintScope) {
+        report::failure(&failure.about(path), scope);
         self.skipped.push(path.display().to_string());
     }
 }
 
 /// Adopts the copies among `files`, and continues after an error. A copy is skipped if another file has its origin,
 /// because both would deliver the same pending events.
-pub(super) fn adopt_copies(files: &[PathBuf], args: &EpochChangeArgs) -> Result<(), CommandError> {
+pub(super) fn adopt_copies(files: &[PathBuf], args: &EpochChangeArgs, scope: &HintScope) -> Result<(), CommandError> {
     if args.in_place {
         return Err(CommandError::user("--in-place takes one file, not a pattern", NAME_ONE));
     }
@@ -48,7 +49,7 @@ pub(super) fn adopt_copies(files: &[PathBuf], args: &EpochChangeArgs) -> Result<
     for path in files {
         match read_identity(path) {
             Ok(outbox) => outboxes.extend(outbox),
-            Err(error) => report.report_skipped(path, error.into()),
+            Err(error) => report.report_skipped(path, error.into(), scope),
         }
     }
 
@@ -60,11 +61,11 @@ pub(super) fn adopt_copies(files: &[PathBuf], args: &EpochChangeArgs) -> Result<
     for MatchedOutbox { path, origin, .. } in outboxes.iter().filter(|outbox| outbox.is_copy) {
         let adoption_result = match paths_by_origin[origin.as_str()].iter().find(|other_path| *other_path != path) {
             Some(other_path) => Err(same_origin_error(path, other_path)),
-            None => args.apply(&OutboxLocation::File(path.into()), &Operation::Adopt { in_place: false }),
+            None => args.apply(&OutboxLocation::File(path.into()), &Operation::Adopt { in_place: false }, scope),
         };
         match adoption_result {
             Ok(epoch_change) => report.adopted.extend(epoch_change),
-            Err(failure) => report.report_skipped(path, failure),
+            Err(failure) => report.report_skipped(path, failure, scope),
         }
     }
 

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use litepost_core::LaneAssignment;
+use litepost_core::{HintScope, LaneAssignment};
 use litepost_relay::config::Config;
 use litepost_relay::stores::OutboxLocation;
 use litepost_store::lanes::DestinationFilter;
@@ -39,6 +39,7 @@ pub(super) fn wait_until_applied(
     config: &Config,
     served_destinations: &BTreeSet<&str>,
     deadline_ms: i64,
+    scope: &HintScope,
 ) -> Vec<PendingFilterChange> {
     let mut pending_changes: Vec<(OutboxLocation, DestinationFilter, LaneAssignment, Arc<[ConfiguredDestination]>)> =
         Vec::new();
@@ -63,7 +64,8 @@ pub(super) fn wait_until_applied(
         let mut is_applying = false;
         pending_changes.retain(|(location, filter, assignment, configs)| {
             let reason =
-                match location.store().read(|snapshot| read_change_state(snapshot, filter, assignment, configs)) {
+                match location.store().read(|snapshot| read_change_state(snapshot, filter, assignment, configs, scope))
+                {
                     Ok(FilterChangeState::Applying) => {
                         is_applying = true;
                         "a relay has not applied it; reload the relays on other machines too".to_owned()
@@ -98,6 +100,7 @@ fn read_change_state(
     filter: &DestinationFilter,
     assignment: &LaneAssignment,
     configs: &[ConfiguredDestination],
+    scope: &HintScope,
 ) -> Result<FilterChangeState, StoreError> {
     let name = &filter.destination;
     if let Some(rename) = renames(snapshot.stored(), configs)?.into_iter().find(|rename| rename.to == *name) {
@@ -115,7 +118,11 @@ fn read_change_state(
     if is_filter_applied {
         // There is an interim assignment while blocked events postpone the new one.
         return Ok(match postponement::interim_assignment(snapshot, name, assignment)? {
-            Some(_) => FilterChangeState::Obstructed(format!("{}; {}", postponement::SUMMARY, postponement::NEXT_STEP)),
+            Some(_) => FilterChangeState::Obstructed(format!(
+                "{}; {}",
+                postponement::SUMMARY,
+                postponement::next_step().render(scope)
+            )),
             None => FilterChangeState::Applied,
         });
     }
@@ -125,6 +132,6 @@ fn read_change_state(
     }
 
     let mut lanes = snapshot.cursors()?.into_iter().filter(|lane| lane.destination == *name);
-    let lane_error = lanes.find_map(|lane| litepost_store::breaker::message(lane.state_error.as_deref()));
+    let lane_error = lanes.find_map(|lane| Some(lane.error()?.render(scope)));
     Ok(lane_error.map_or(FilterChangeState::Applying, FilterChangeState::Obstructed))
 }

@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 
 use litepost::failpoint::{self, Failpoint};
+use litepost_core::{Hint, HintScope, hint};
 use litepost_relay::config::ConfiguredReplica;
 use litepost_replicate::destination::{CutoverReport, Obstacle};
 use litepost_replicate::{Error, ReplicaComparison, TargetRows};
@@ -16,7 +17,7 @@ use super::{
 };
 use crate::failure::CommandError;
 use crate::output::{BufferedStdout, count, harmless};
-use crate::{hints, report};
+use crate::report;
 
 const MANUAL_INBOX_COPY_HINT: &str =
     "copy its rows to an inbox in the target, or a consumer repeats messages that it has handled";
@@ -74,7 +75,11 @@ impl CutoverOutput {
 
 /// Cuts each replica over. Fails afterwards if a dry run has found an obstacle, if events remain in SQLite, or if the
 /// target has changed since an earlier cutover and `--keep-target` does not accept that.
-pub(super) fn run(command: &ReplicateCommand, replicas: &[ConfiguredReplica]) -> Result<(), CommandError> {
+pub(super) fn run(
+    command: &ReplicateCommand,
+    replicas: &[ConfiguredReplica],
+    scope: &HintScope,
+) -> Result<(), CommandError> {
     if !command.dry_run {
         interruption::report_on_stop_signal(command, replicas);
     }
@@ -84,6 +89,7 @@ pub(super) fn run(command: &ReplicateCommand, replicas: &[ConfiguredReplica]) ->
         replicas,
         |replica| cut_over(command, replica),
         |out, name, output| print_cutover(out, name, output, command.dry_run),
+        scope,
     )?;
 
     let obstacles: Vec<_> = results.iter().flat_map(|replica| &replica.result.obstacles).collect();
@@ -94,7 +100,7 @@ pub(super) fn run(command: &ReplicateCommand, replicas: &[ConfiguredReplica]) ->
 
     let undrained_outboxes: Vec<_> = results.iter().filter_map(|replica| replica.result.undrained_outbox()).collect();
     if !undrained_outboxes.is_empty() {
-        undrained_outboxes.into_iter().for_each(report_undelivered_events);
+        undrained_outboxes.into_iter().for_each(|outbox| report_undelivered_events(outbox, scope));
         return Err(CommandError::Finding);
     }
 
@@ -230,21 +236,19 @@ fn cut_over_with_outbox(
 }
 
 /// Says which events keep the cutover from finishing, and how to deliver or skip them.
-fn report_undelivered_events(RemainingOutbox { database, undelivered }: &RemainingOutbox) {
+fn report_undelivered_events(RemainingOutbox { database, undelivered }: &RemainingOutbox, scope: &HintScope) {
     let describe_count = |(destination, event_count): (&String, &i64)| {
         let destination = if destination.is_empty() { "destinations that no relay has started" } else { destination };
         format!("{} for {destination}", count(*event_count, "event"))
     };
     let counts: Vec<String> = undelivered.iter().map(describe_count).collect();
 
-    let skip_command =
-        |name: &String| hints::for_database(&format!("`litepost skip {} --all`", hints::quoted(name)), database);
-    let skip_commands: Vec<String> = undelivered.keys().filter(|name| !name.is_empty()).map(skip_command).collect();
-    let skip_advice = if skip_commands.is_empty() {
-        String::new()
+    let skip_command = |name: &String| hint!("`litepost skip {name} --all`").only_for(database);
+    let commands = Hint::join(undelivered.keys().filter(|name| !name.is_empty()).map(skip_command), " and ");
+    let skip_advice = if commands.is_empty() {
+        Hint::default()
     } else {
-        let commands = skip_commands.join(" and ");
-        format!(
+        hint!(
             "; write those that remain, such as scheduled ones, again in PostgreSQL, and give them up here with {commands}"
         )
     };
@@ -254,10 +258,10 @@ fn report_undelivered_events(RemainingOutbox { database, undelivered }: &Remaini
             "the cutover is unfinished, because {database} has pending, scheduled or blocked events: {}",
             counts.join(", ")
         )),
-        &harmless(&format!(
+        &harmless(&hint!(
             "deliver them before PostgreSQL's relay starts: with {database} as the app's `database` in the configuration, run \
              `litepost run --until-idle`{skip_advice}; then repeat this command"
-        )),
+).render(scope)),
     );
 }
 

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use litepost::connection::{self, AccessMode};
+use litepost_core::{Hint, HintScope, hint};
 use litepost_relay::config::{Config, ConfiguredReplica};
 use litepost_relay::relay::{DrainOutcome, Relay, RelayConfig, RunReport};
 use litepost_relay::stores::OutboxLocation;
@@ -55,6 +56,7 @@ pub(super) fn run(
     command: &ReplicateCommand,
     config: &Config,
     replicas: &[ConfiguredReplica],
+    scope: &HintScope,
 ) -> Result<(), CommandError> {
     // Here `--source` can only give a single file its name in the target. It cannot select among files.
     if command.source.is_some() && replicas.iter().any(|replica| replica.source != command.source) {
@@ -75,23 +77,25 @@ pub(super) fn run(
     let relay_config = discovery::relay_config(config, has_configuration);
     let admin_listener =
         runtime.block_on(run_admin::start(&command.admin, config, &relay_config, telemetry.meter()))?;
-    let prepared_tables: Vec<PreparedTables> =
-        replicas
-            .iter()
-            .map(|replica| {
-                if replica.is_pattern() {
-                    announce_pattern(command, replica)
-                } else {
-                    prepare_replica(replica, replicas)
-                }
-            })
-            .collect::<Result<_, _>>()?;
+    let prepared_tables: Vec<PreparedTables> = replicas
+        .iter()
+        .map(|replica| {
+            if replica.is_pattern() {
+                announce_pattern(command, replica)
+            } else {
+                prepare_replica(replica, replicas, scope)
+            }
+        })
+        .collect::<Result<_, _>>()?;
 
     let lanes = list_lanes(&relay_config);
     let files = discovery::source_paths(&relay_config);
     // Raises the limit on file descriptors, for files that take turns.
     crate::commands::run::allow_warm_files(&relay_config);
-    let mut relay = Relay::new(relay_config).enqueues_recurring(false).when_ready(systemd::ready);
+    let mut relay = Relay::new(relay_config)
+        .config_flag(scope.selection.clone())
+        .enqueues_recurring(false)
+        .when_ready(systemd::ready);
     if !command.until_idle && replicas.iter().any(ConfiguredReplica::is_pattern) {
         runtime.spawn(discovery::watch_patterns(
             config.clone(),
@@ -121,7 +125,11 @@ pub(super) fn run(
     // A replica's thread may wait for a target that does not answer.
     runtime.shutdown_timeout(Duration::from_millis(500));
     drop(telemetry);
-    if command.until_idle { report_outcomes(command, replicas, &prepared_tables, &lanes, &run_report) } else { Ok(()) }
+    if command.until_idle {
+        report_outcomes(command, replicas, &prepared_tables, &lanes, &run_report, scope)
+    } else {
+        Ok(())
+    }
 }
 
 /// The file and replica of each lane, in the order of the relay's reports.
@@ -137,7 +145,7 @@ fn list_lanes(relay: &RelayConfig) -> Vec<(PathBuf, Arc<str>)> {
 fn require_original(file: &ConfiguredReplica) -> Result<(), CommandError> {
     if file.source.is_some() && replicas::is_copy(&file.database) {
         let message = format!("{} is a copy of another file, or a restored backup", file.database.display());
-        return Err(CommandError::user(message, replicas::ADOPT_SOURCE_HINT));
+        return Err(CommandError::user(message, replicas::adopt_source_hint()));
     }
     Ok(())
 }
@@ -195,6 +203,7 @@ fn announce_pattern(command: &ReplicateCommand, replica: &ConfiguredReplica) -> 
 fn prepare_replica(
     replica: &ConfiguredReplica,
     all_replicas: &[ConfiguredReplica],
+    scope: &HintScope,
 ) -> Result<PreparedTables, CommandError> {
     let name = &replica.name;
     let source = replica.database.display();
@@ -227,7 +236,7 @@ fn prepare_replica(
     let summary = summaries.iter().find(|summary| *summary.progress.destination == **name);
     if summary.is_some_and(|summary| summary.is_cutover_unfinished) {
         let finding = litepost_replicate::ReplicaSummary::unfinished_cutover_finding(&source.to_string());
-        report::warning(&finding.summary, &finding.next_step);
+        report::warning(&finding.summary, &finding.next_step.render(scope));
     } else if summary.is_some_and(|summary| summary.is_cut_over) {
         report::say(&format!(
             "{name}: note: the replica was cut over; --overwrite copies only the tables with a new column or type, and \
@@ -243,7 +252,7 @@ fn prepare_replica(
         report::say(&format!(
             "note: the replica {} is not running, so the log keeps its changes\n  hint: {}",
             harmless(other_name),
-            replicas::restart_or_remove_hint(&replica.database, other_name)
+            replicas::restart_or_remove_hint(&replica.database, other_name).render(scope)
         ));
     }
 
@@ -285,6 +294,7 @@ fn report_outcomes(
     prepared_tables: &[PreparedTables],
     lanes: &[(PathBuf, Arc<str>)],
     run_report: &RunReport,
+    scope: &HintScope,
 ) -> Result<(), CommandError> {
     // A report does not name its file, and a file that was stopped before its turn has none. So reports are matched by
     // position, and only if none is missing.
@@ -342,14 +352,20 @@ fn report_outcomes(
         command,
         &files,
         build_report,
-        print_outcome,
+        |out, name, report| print_outcome(out, name, report, scope),
         ("up to date", |report| report.up_to_date),
+        scope,
     )?;
     if results.iter().all(|replica| replica.result.up_to_date) { Ok(()) } else { Err(CommandError::Finding) }
 }
 
 /// Prints that the replica is up to date, or else an error with the reason and a hint.
-fn print_outcome(out: &mut BufferedStdout, name: &str, run_report: &ReplicaRunReport) -> Result<(), CommandError> {
+fn print_outcome(
+    out: &mut BufferedStdout,
+    name: &str,
+    run_report: &ReplicaRunReport,
+    scope: &HintScope,
+) -> Result<(), CommandError> {
     let (reason, hint) = match &run_report.drained {
         DrainOutcome::Everything if run_report.up_to_date => return out.line(format_args!("{name}: up to date")),
         DrainOutcome::Everything => {
@@ -360,21 +376,20 @@ fn print_outcome(out: &mut BufferedStdout, name: &str, run_report: &ReplicaRunRe
                  --repair --overwrite, or after an earlier --overwrite, --remove the replica and use an empty database"
             };
             let tables = harmless(&run_report.diverged.join(", "));
-            (format!("these tables have changed in the target since the cutover: {tables}"), hint.to_owned())
+            (format!("these tables have changed in the target since the cutover: {tables}"), hint.into())
         }
-        DrainOutcome::Unavailable { error } | DrainOutcome::Failed { error } => (harmless(error), String::new()),
-        DrainOutcome::Paused => ("it is paused".to_owned(), format!("run `litepost resume {}`", run_report.replica)),
+        DrainOutcome::Unavailable { error } | DrainOutcome::Failed { error } => {
+            (harmless(&error.render(&scope.about(&run_report.database))), Hint::default())
+        }
+        DrainOutcome::Paused => ("it is paused".to_owned(), hint!("run `litepost resume {}`", run_report.replica)),
         DrainOutcome::HeldElsewhere { by: holder } => (
             format!("another process replicates it: {}", harmless(holder)),
-            format!("wait with `litepost drain {}`", run_report.replica),
+            hint!("wait with `litepost drain {}`", run_report.replica),
         ),
-        DrainOutcome::Stopped => ("stopped early".to_owned(), "run the same command to resume".to_owned()),
-        _ => ("it cannot continue".to_owned(), "see `litepost status`".to_owned()),
+        DrainOutcome::Stopped => ("stopped early".to_owned(), hint!("run the same command to resume")),
+        _ => ("it cannot continue".to_owned(), hint!("see `litepost status`")),
     };
 
-    report::error(
-        &format!("{name} is not up to date: {reason}"),
-        &crate::hints::for_outbox(&hint, &run_report.database),
-    );
+    report::error(&format!("{name} is not up to date: {reason}"), &hint.about(&run_report.database).render(scope));
     Ok(())
 }

@@ -4,13 +4,13 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
 use litepost::connection::{AccessMode, ConnectionOptions};
+use litepost_core::{Argument, Hint, HintScope, hint, quoted};
 use litepost_relay::config::ConfiguredReplica;
 use litepost_replicate::Error;
 
 use super::ReplicateCommand;
 use super::select::TARGET_VARIABLE;
 use crate::args::SecretArg;
-use crate::hints::quoted;
 use crate::output::harmless;
 use crate::{platform, report};
 
@@ -30,7 +30,7 @@ struct RunningCutover {
 pub(super) fn report_on_stop_signal(command: &ReplicateCommand, replicas: &[ConfiguredReplica]) {
     RUNNING_CUTOVER.get_or_init(|| RunningCutover {
         replicas: replicas.iter().map(|replica| (Arc::clone(&replica.name), replica.database.clone())).collect(),
-        repeat_hint: repeat_hint(command),
+        repeat_hint: repeat_hint(command).render(&HintScope::default()),
     });
     platform::clean_up_on_stop_signal(report_interruption);
 }
@@ -70,15 +70,17 @@ fn describe_state(name: &str, source: &Path) -> Result<String, Error> {
 }
 
 /// Names this process's command line. A target that may hold a secret is left to the environment.
-fn repeat_hint(command: &ReplicateCommand) -> String {
+fn repeat_hint(command: &ReplicateCommand) -> Hint {
     let secret_target =
         command.target.as_ref().map(|SecretArg(target)| target).filter(|target| may_hold_secret(target));
-    let arguments = std::env::args_os().skip(1).map(|argument| argument.to_string_lossy().into_owned());
-    let words: Vec<String> =
-        arguments.filter(|argument| Some(argument) != secret_target).map(|argument| quoted(&argument)).collect();
+    let arguments = std::env::args_os().skip(2).map(|argument| argument.to_string_lossy().into_owned());
+    let words: Vec<Argument> = arguments
+        .filter(|argument| Some(argument) != secret_target)
+        .map(|argument| Argument::word(quoted(&argument)))
+        .collect();
 
     let condition = secret_target.map_or_default(|_| format!("set {TARGET_VARIABLE} to the target's URL and "));
-    format!("to finish it, {condition}run `litepost {}`", words.join(" "))
+    hint!("to finish it, {condition}run `litepost replicate {words..}`")
 }
 
 /// Whether `target` is anything but a plain path, or the URL of a server without a password or unknown parameters.

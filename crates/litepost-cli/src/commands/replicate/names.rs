@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use litepost_core::HintScope;
 use litepost_relay::config::{ConfiguredReplica, LoadPurpose};
 use litepost_replicate::destination::TargetAddress;
 use serde::Serialize;
@@ -20,7 +21,11 @@ struct NameTakeoverOutput {
 
 /// `--take-over`. Where files share the target's tables, each source name belongs to one file. This makes each of
 /// `sources` the owner of its name. With `--until-idle`, a repair also replaces that name's rows with the file's.
-pub(super) fn take_over(command: &ReplicateCommand, sources: &[ConfiguredReplica]) -> Result<(), CommandError> {
+pub(super) fn take_over(
+    command: &ReplicateCommand,
+    sources: &[ConfiguredReplica],
+    scope: &HintScope,
+) -> Result<(), CommandError> {
     const UNCHANGED: &str = "no other file had the name";
     if sources.iter().any(|file| file.source.is_none()) {
         let hint = "give --source-column and --source, or select such a replica with --name";
@@ -44,13 +49,20 @@ pub(super) fn take_over(command: &ReplicateCommand, sources: &[ConfiguredReplica
     };
 
     // Among many files, the unchanged ones are only counted.
-    totals::run_and_summarise(command, sources, take_name, print_result, (UNCHANGED, |result| !result.taken_over))
-        .map(drop)
+    totals::run_and_summarise(
+        command,
+        sources,
+        take_name,
+        print_result,
+        (UNCHANGED, |result| !result.taken_over),
+        scope,
+    )
+    .map(drop)
 }
 
 /// `--remove-source`: deletes the named sources, or all for `*`, and their rows from the target.
-pub(super) fn remove_sources(command: &ReplicateCommand) -> Result<(), CommandError> {
-    let target = resolve_target(command)?;
+pub(super) fn remove_sources(command: &ReplicateCommand, scope: &mut HintScope) -> Result<(), CommandError> {
+    let target = resolve_target(command, scope)?;
     let requested_names = &command.remove_source;
     let mut names: Vec<String> = target.sources()?.into_iter().map(|source| source.name).collect();
     if let Some(unknown_name) = requested_names.iter().find(|name| *name != "*" && !names.contains(name)) {
@@ -85,7 +97,7 @@ pub(super) fn remove_sources(command: &ReplicateCommand) -> Result<(), CommandEr
 }
 
 /// The address in TARGET, or else that of the one declared replica with a source column.
-fn resolve_target(command: &ReplicateCommand) -> Result<TargetAddress, CommandError> {
+fn resolve_target(command: &ReplicateCommand, scope: &mut HintScope) -> Result<TargetAddress, CommandError> {
     if command.config.is_none()
         && let Some((_, address)) = select::parse_target(command)?
     {
@@ -95,7 +107,7 @@ fn resolve_target(command: &ReplicateCommand) -> Result<TargetAddress, CommandEr
         return Err(select::no_target_error());
     }
 
-    let mut replicas = select::active_replicas(&select::load_declared_replicas(command, LoadPurpose::Deliver)?);
+    let mut replicas = select::active_replicas(&select::load_declared_replicas(command, LoadPurpose::Deliver, scope)?);
     replicas.retain(|replica| replica.source_column.is_some());
     match &replicas[..] {
         [replica] => Ok(replication_of(replica)?.target().clone()),

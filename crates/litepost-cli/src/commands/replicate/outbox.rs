@@ -146,14 +146,14 @@ impl<'a> OutboxMove<'a> {
                 // The move would abandon unfinished change capture.
                 changes::require_finished(export.connection()).map_err(|error| match error {
                     Error::Store(error) => error,
-                    other => StoreError::Refused { message: other.to_string(), way_out: "run the command again" },
+                    other => StoreError::refused(other.to_string(), "run the command again"),
                 })?;
             }
             if export::newest_event(export.connection())? > self.newest_seq {
-                return Err(StoreError::Refused {
-                    message: "an event was written during the cutover, so the outbox was not moved".into(),
-                    way_out: "stop the application, request no snapshot, and run the command again",
-                });
+                return Err(StoreError::refused(
+                    "an event was written during the cutover, so the outbox was not moved",
+                    "stop the application, request no snapshot, and run the command again",
+                ));
             }
 
             export::each_row(export.connection(), replica_names, &mut |table, row| {

@@ -3,6 +3,7 @@
 use std::cell::Cell;
 
 use litepost::connection::{self, AccessMode};
+use litepost_core::HintScope;
 use litepost_relay::config::ConfiguredReplica;
 use litepost_replicate::destination::{CompatibilityProblem, TimeExample};
 use litepost_replicate::{Error, ReplicationPlan};
@@ -26,7 +27,11 @@ struct DryRunReport {
 }
 
 /// Prints each replica's plan and problems, and fails if a problem would stop replication.
-pub(super) fn run(command: &ReplicateCommand, replicas: &[ConfiguredReplica]) -> Result<(), CommandError> {
+pub(super) fn run(
+    command: &ReplicateCommand,
+    replicas: &[ConfiguredReplica],
+    scope: &HintScope,
+) -> Result<(), CommandError> {
     // Of many sources, the first shows the plan. The others are printed only if they have problems.
     let has_shown_plan = Cell::new(false);
     let is_only_counted = |dry_run: &DryRunReport| {
@@ -34,8 +39,14 @@ pub(super) fn run(command: &ReplicateCommand, replicas: &[ConfiguredReplica]) ->
         !is_first && dry_run.problems.is_empty()
     };
     let count_label = "no problems";
-    let results =
-        totals::run_and_summarise(command, replicas, plan_replica, print_dry_run, (count_label, is_only_counted))?;
+    let results = totals::run_and_summarise(
+        command,
+        replicas,
+        plan_replica,
+        print_dry_run,
+        (count_label, is_only_counted),
+        scope,
+    )?;
 
     // Warn of lock conflicts once per replica. Among a pattern's files, prefer one without WAL, where they are worst.
     for files in replicas.chunk_by(|previous, next| previous.name == next.name) {

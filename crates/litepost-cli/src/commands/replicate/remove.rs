@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use litepost::connection::{self, AccessMode};
 use litepost::location::{PathPattern, real};
+use litepost_core::{HintScope, hint};
 use litepost_relay::config::LoadPurpose;
 use litepost_relay::replica;
 use litepost_relay::stores::OutboxLocation;
@@ -29,8 +30,8 @@ struct RemovalReport {
 }
 
 /// Removes the selected replicas from their files. A removal that fails in one file does not stop the others.
-pub(super) fn run(command: &ReplicateCommand) -> Result<(), CommandError> {
-    let files = select_files(command)?;
+pub(super) fn run(command: &ReplicateCommand, scope: &mut HintScope) -> Result<(), CommandError> {
+    let files = select_files(command, scope)?;
     for (database, name) in &files {
         require_no_running_pattern(database, name.as_deref())?;
         // The removal below reports a file whose replicas cannot be selected.
@@ -58,12 +59,12 @@ pub(super) fn run(command: &ReplicateCommand) -> Result<(), CommandError> {
         }
     }
     if !processed_databases.is_empty() {
-        uninstall_and_report(command, &processed_databases, &removals)?;
+        uninstall_and_report(command, &processed_databases, &removals, scope)?;
     }
 
     // The caller prints the failure that is returned.
     let last_failure = failures.pop();
-    failures.iter().for_each(report::failure);
+    failures.iter().for_each(|failure| report::failure(failure, scope));
     last_failure.map_or(Ok(()), Err)
 }
 
@@ -72,6 +73,7 @@ fn uninstall_and_report(
     command: &ReplicateCommand,
     databases: &BTreeSet<PathBuf>,
     removals: &[RemovalReport],
+    scope: &HintScope,
 ) -> Result<(), CommandError> {
     let mut uninstalled_databases = Vec::new();
     for database in databases.iter().filter(|database| database.is_file()) {
@@ -84,7 +86,10 @@ fn uninstall_and_report(
     // Without SOURCE the replica comes from the configuration, and without `--source` all its files are meant.
     let is_whole_configured_replica = command.source_path().is_none() && command.source.is_none();
     if is_whole_configured_replica && !command.dry_run {
-        report::say("note: remove the replica from the configuration too, or the next `litepost run` starts it again");
+        report::say(
+            &hint!("note: remove the replica from the configuration too, or the next `litepost run` starts it again")
+                .render(scope),
+        );
     }
     for removal in removals {
         warn_of_consequences(removal, command.dry_run);
@@ -186,10 +191,13 @@ fn drop_unused_tables(
 }
 
 /// Each selected file, with the name of the replica to remove from it. Without a name, its only replica is meant.
-fn select_files(command: &ReplicateCommand) -> Result<Vec<(PathBuf, Option<String>)>, CommandError> {
+fn select_files(
+    command: &ReplicateCommand,
+    scope: &mut HintScope,
+) -> Result<Vec<(PathBuf, Option<String>)>, CommandError> {
     let Some(source) = command.source_path() else {
         // `Look` loads the configuration without the target's secrets.
-        let config = select::load_declared_replicas(command, LoadPurpose::Look)?;
+        let config = select::load_declared_replicas(command, LoadPurpose::Look, scope)?;
         let declared_files = select::source_files(command, &select::active_replicas(&config))?;
         return Ok(declared_files
             .into_iter()

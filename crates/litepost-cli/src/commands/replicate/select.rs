@@ -4,6 +4,7 @@
 
 use std::path::Path;
 
+use litepost_core::{HintScope, hint};
 use litepost_relay::config::{
     App, AppBuilder, AppOptions as _, Config, ConfigBuilder, ConfigError, LoadPurpose, ProblemKind, is_pattern,
 };
@@ -28,10 +29,10 @@ const DEFAULT_APP: &str = "replica";
 pub(super) const TARGET_VARIABLE: &str = "LITEPOST_TARGET";
 
 /// A configuration whose only destinations are the selected replicas.
-pub(super) fn load_config(command: &ReplicateCommand) -> Result<Config, CommandError> {
+pub(super) fn load_config(command: &ReplicateCommand, scope: &mut HintScope) -> Result<Config, CommandError> {
     match command.source_path() {
         Some(source) => config_from_arguments(command, source),
-        None => load_declared_replicas(command, LoadPurpose::Deliver),
+        None => load_declared_replicas(command, LoadPurpose::Deliver, scope),
     }
 }
 
@@ -158,17 +159,21 @@ fn matches_name(command: &ReplicateCommand, full_name: &str) -> bool {
 }
 
 /// Loads the configuration file, and removes every destination but the selected replicas. Fails if none is left.
-pub(super) fn load_declared_replicas(command: &ReplicateCommand, purpose: LoadPurpose) -> Result<Config, CommandError> {
-    let mut config = match places::config(command.config.as_deref(), purpose) {
+pub(super) fn load_declared_replicas(
+    command: &ReplicateCommand,
+    purpose: LoadPurpose,
+    scope: &mut HintScope,
+) -> Result<Config, CommandError> {
+    let mut config = match places::config(command.config.as_deref(), purpose, scope) {
         Err(CommandError::Config(error)) if matches!(*error, ConfigError::NotFound { .. }) => {
             return Err(CommandError::user(
                 "there is no source and no configuration file",
-                "run `litepost replicate SOURCE TARGET`, or pass a configuration with --config",
+                hint!("run `litepost replicate SOURCE TARGET`, or pass a configuration with --config"),
             ));
         }
         result => result?,
     };
-    report::findings(&config.source, &config.warnings);
+    report::findings(&config.source, &config.warnings, scope);
 
     let replica_names: Vec<String> =
         config.apps.iter().flat_map(App::replicas).map(|replica| replica.name.to_string()).collect();
@@ -183,7 +188,7 @@ pub(super) fn load_declared_replicas(command: &ReplicateCommand, purpose: LoadPu
     match (&command.name, replica_names.is_empty()) {
         (_, true) => Err(CommandError::user(
             format!("{} declares no replica", config.source.name()),
-            "add [app.NAME.replica.R], or run `litepost replicate SOURCE TARGET`",
+            hint!("add [app.NAME.replica.R], or run `litepost replicate SOURCE TARGET`"),
         )),
         (Some(name), _) if config.apps.is_empty() => Err(CommandError::user(
             format!("the configuration has no replica {}", harmless(name)),
@@ -387,7 +392,7 @@ fn to_flag_error(error: ConfigError) -> CommandError {
         return CommandError::user("the target is the source", "give another database as the target");
     }
 
-    let hint = problem.hint.as_deref().unwrap_or("see `litepost replicate --help`");
+    let hint = problem.hint.clone().unwrap_or_else(|| hint!("see `litepost replicate --help`"));
     let flag = match problem.key.rsplit('.').next() {
         Some("tables") => "--tables",
         Some("exclude") => "--exclude",

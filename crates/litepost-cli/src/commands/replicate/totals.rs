@@ -4,13 +4,14 @@
 
 use std::cell::Cell;
 
+use litepost_core::HintScope;
 use litepost_relay::config::ConfiguredReplica;
 use serde::Serialize;
 
 use super::{ReplicaResult, ReplicateCommand, display_name};
 use crate::failure::CommandError;
 use crate::output::{self, BufferedStdout, count};
-use crate::{hints, report};
+use crate::report;
 
 /// Why the action failed for one source.
 #[derive(Serialize)]
@@ -27,12 +28,13 @@ pub(super) fn tolerate_source_failure(
     replica: &ConfiguredReplica,
     all_replicas: &[ConfiguredReplica],
     failure: CommandError,
+    scope: &HintScope,
 ) -> Result<SourceFailure, CommandError> {
     match failure {
         CommandError::User { message, hint } | CommandError::Unexpected { message, hint }
             if has_many_sources(all_replicas) =>
         {
-            let hint = hints::for_database(&hint, &replica.database.display().to_string());
+            let hint = hint.only_for(replica.database.display()).render(scope);
             report::error(&format!("{}: {message}", display_name(replica)), &hint);
             Ok(SourceFailure { error: message })
         }
@@ -48,19 +50,26 @@ pub(super) fn run_and_summarise<T: Serialize>(
     action: impl Fn(&ConfiguredReplica) -> Result<T, CommandError>,
     print_result: impl Fn(&mut BufferedStdout, &str, &T) -> Result<(), CommandError>,
     (routine_label, is_routine): (&str, impl Fn(&T) -> bool),
+    scope: &HintScope,
 ) -> Result<Vec<ReplicaResult<T>>, CommandError> {
     if command.json || !has_many_sources(replicas) {
-        return super::run_on_each(command, replicas, action, print_result);
+        return super::run_on_each(command, replicas, action, print_result, scope);
     }
 
     let routine_count = Cell::new(0_usize);
-    let results = super::run_on_each(command, replicas, action, |out, name, result| {
-        if !is_routine(result) {
-            return print_result(out, name, result);
-        }
-        routine_count.set(routine_count.get() + 1);
-        Ok(())
-    });
+    let results = super::run_on_each(
+        command,
+        replicas,
+        action,
+        |out, name, result| {
+            if !is_routine(result) {
+                return print_result(out, name, result);
+            }
+            routine_count.set(routine_count.get() + 1);
+            Ok(())
+        },
+        scope,
+    );
 
     let suffix = if routine_count.get() < replicas.len() { "; the rest are listed above" } else { "" };
     output::line(format_args!(

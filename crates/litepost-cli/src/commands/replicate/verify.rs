@@ -1,5 +1,6 @@
 //! `--verify` and `--repair`: compares every row of the target with the source.
 
+use litepost_core::{HintScope, hint};
 use litepost_relay::config::ConfiguredReplica;
 use litepost_replicate::catalog::SkippedTable;
 use litepost_replicate::{ReplicaComparison, TableComparison};
@@ -42,7 +43,11 @@ fn has_differences(comparison: &ReplicaComparison) -> bool {
 
 /// Compares each replica with its source, and repairs it if asked. Fails if a difference remains, or if some rows could
 /// not be compared.
-pub(super) fn run(command: &ReplicateCommand, replicas: &[ConfiguredReplica]) -> Result<(), CommandError> {
+pub(super) fn run(
+    command: &ReplicateCommand,
+    replicas: &[ConfiguredReplica],
+    scope: &HintScope,
+) -> Result<(), CommandError> {
     let should_repair = command.repair && !command.dry_run;
     let compare = |replica: &ConfiguredReplica| {
         replication_of(replica)?.print_notes(print_note);
@@ -68,7 +73,7 @@ pub(super) fn run(command: &ReplicateCommand, replicas: &[ConfiguredReplica]) ->
     // Among many sources, routine results are not printed but counted under the label.
     let is_routine = |report: &ComparisonReport| report.equal;
     let results =
-        totals::run_and_summarise(command, replicas, compare, print_comparison, ("no differences", is_routine))?;
+        totals::run_and_summarise(command, replicas, compare, print_comparison, ("no differences", is_routine), scope)?;
 
     let no_difference_remains =
         results.iter().all(|replica| !has_differences(&replica.result.comparison) || replica.result.repaired);
@@ -79,15 +84,17 @@ pub(super) fn run(command: &ReplicateCommand, replicas: &[ConfiguredReplica]) ->
         let is_any_behind = results.iter().any(|replica| is_behind(&replica.result));
         let hint = if is_any_behind && is_any_fenced(replicas)? {
             // Catching up could copy a table again, over the application's writes.
-            "a cutover has begun; repeat it with --cutover"
+            hint!("a cutover has begun; repeat it with --cutover")
         } else if is_any_behind {
-            "the replica is copying, stopped, paused or failing; catch up with --until-idle, or see `litepost status`"
+            hint!(
+                "the replica is copying, stopped, paused or failing; catch up with --until-idle, or see `litepost status`"
+            )
         } else if results.iter().any(|replica| !replica.result.comparison.skipped.is_empty()) {
-            "to go on without a table, replicate with --exclude TABLE"
+            hint!("to go on without a table, replicate with --exclude TABLE")
         } else {
             return Ok(());
         };
-        report::error("not every row was verified", hint);
+        report::error("not every row was verified", &hint.render(scope));
         return Err(CommandError::Finding);
     }
 

@@ -2,7 +2,7 @@
 //!
 //! Invariant: with `--to`, no table of a `db_dir` is changed if one of them would be refused.
 
-use litepost_core::Seq;
+use litepost_core::{HintScope, Seq, hint};
 use litepost_relay::remote::{self, RemoteLoss};
 use litepost_relay::stores::OutboxLocation;
 use litepost_store::StoreError;
@@ -75,13 +75,14 @@ impl Rewind<'_> {
             return CommandError::user("no event in the log was written at or after that time", "give an earlier time");
         }
         let message = format!("no data loss was detected at {}", harmless(&self.command.destination));
-        CommandError::user(message, "run `litepost status` to see why the destination is stalled")
+        CommandError::user(message, hint!("run `litepost status` to see why the destination is stalled"))
     }
 
     pub(super) fn run_in(
         &self,
         outbox: &SelectedOutbox,
         mut on_rewound: impl FnMut(RewindReport),
+        scope: &HintScope,
     ) -> Result<(), NotDone> {
         let RewindCommand { destination, hands: audit, taking: handover, reapply, .. } = self.command;
         let location = &outbox.location;
@@ -92,7 +93,7 @@ impl Rewind<'_> {
                 Operation::Rewind { destination: destination.clone(), to, reapply: *reapply }
             }
             from => {
-                let loss = self.ask_for_loss(outbox)?;
+                let loss = self.ask_for_loss(outbox, scope)?;
                 if self.is_several && loss.is_empty() {
                     // The outbox can know of a loss that the ledger does not show, so the operation's preview decides.
                     let preview = audit.open(location, *handover)?.dry_run(true).reapply_lost(destination, &loss, from);
@@ -105,14 +106,22 @@ impl Rewind<'_> {
         };
 
         let oldest_seq = store::read(location, |snapshot| snapshot.bounds())?.map(|(oldest_seq, _)| oldest_seq);
-        let result = audit.run(location, *handover, &operation, |outcome| {
-            let OperationOutcome::Rewound(rewound) = outcome else { return };
-            on_rewound(rewound);
-            if matches!(self.to, Some(RewindTo::Time(_))) && Some(rewound.first) == oldest_seq && rewound.first > Seq(1)
-            {
-                warn_of_pruned_events(location, rewound.first);
-            }
-        });
+        let result = audit.run(
+            location,
+            *handover,
+            &operation,
+            |outcome| {
+                let OperationOutcome::Rewound(rewound) = outcome else { return };
+                on_rewound(rewound);
+                if matches!(self.to, Some(RewindTo::Time(_)))
+                    && Some(rewound.first) == oldest_seq
+                    && rewound.first > Seq(1)
+                {
+                    warn_of_pruned_events(location, rewound.first);
+                }
+            },
+            scope,
+        );
         match result {
             Ok(()) if self.command.lost => Ok(lost::warn_of_earlier_loss(location, destination)?),
             // A ledger needs `--reapply` in every file.
@@ -127,7 +136,7 @@ impl Rewind<'_> {
     }
 
     /// What the destination says that it has lost of the events of `outbox`.
-    fn ask_for_loss(&self, outbox: &SelectedOutbox) -> Result<DestinationLoss, NotDone> {
+    fn ask_for_loss(&self, outbox: &SelectedOutbox, scope: &HintScope) -> Result<DestinationLoss, NotDone> {
         let name = harmless(&self.command.destination);
         let location = &outbox.location;
         let route =
@@ -139,8 +148,10 @@ impl Rewind<'_> {
             )));
         };
 
-        let by_number = "use --to SEQ --reapply with the event after the newest one that it has, or `litepost skip DESTINATION --lost` if there is none";
-        let by_number = crate::hints::for_outbox(by_number, &location.to_string());
+        let by_number = hint!(
+            "use --to SEQ --reapply with the event after the newest one that it has, or `litepost skip {name} --lost` if there is none"
+        );
+        let by_number = by_number.about(location);
         match operation_args::asking(remote::lost(file, route))?
             .map_err(|error| CommandError::from(error).about(location))?
         {
@@ -154,8 +165,8 @@ impl Rewind<'_> {
                 by_number,
             ))),
             RemoteLoss::Unreachable(why) => Err(NotDone::FailsEverywhere(CommandError::user(
-                format!("cannot query {name}: {}", harmless(&why)),
-                "run `litepost check --connect` to test the destinations",
+                format!("cannot query {name}: {}", harmless(&why.render(scope))),
+                hint!("run `litepost check --connect` to test the destinations"),
             ))),
         }
     }
@@ -168,7 +179,7 @@ fn with_remedy_for_pruning(failure: CommandError, outbox: &SelectedOutbox, opera
     };
     match (failure, remote::pruned_loss_remedy(file, destination, lost)) {
         (CommandError::User { message, .. }, Ok(Some(remedy))) => {
-            CommandError::user(message, crate::hints::for_outbox(&harmless(&remedy), &outbox.location.to_string()))
+            CommandError::user(message, remedy.about(&outbox.location))
         }
         (failure, _) => failure,
     }

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use litepost_core::HintScope;
 use litepost_relay::config::{App, Config, ConfigError, LoadPurpose, Severity, one_line};
 use litepost_relay::relay::{RelayConfig, ReloadReport, Reloader, SourceConfig};
 use litepost_relay::stores::OutboxLocation;
@@ -56,6 +57,7 @@ pub(super) async fn reload_when_asked(
     mut asked_for: ReloadContext,
     reloader: Reloader,
     files: ServedFiles,
+    scope: HintScope,
 ) {
     let (mut looked, mut matched) = (Vec::new(), Vec::new());
     loop {
@@ -74,7 +76,9 @@ pub(super) async fn reload_when_asked(
         }
         let (path, any_file_system) = (asked_for.path.clone(), asked_for.any_file_system);
         let (loading, known) = (path.clone(), files.get());
-        let loaded = tokio::task::spawn_blocking(move || load_release(&loading, any_file_system, &known)).await;
+        let load_scope = scope.clone();
+        let loaded =
+            tokio::task::spawn_blocking(move || load_release(&loading, any_file_system, &known, &load_scope)).await;
         let loaded = loaded.unwrap_or_else(|error| Err(error.to_string()));
         let mut concerned = files.get();
         let mut detail = match loaded {
@@ -193,27 +197,36 @@ impl ReloadContext {
 }
 
 /// As [`load`]. If a link to the working directory has moved to a release with a valid configuration, the process follows it.
-fn load_release(path: &Path, any_file_system: bool, known: &[OutboxLocation]) -> Result<(RelayConfig, Config), String> {
-    let Some(directory) = workdir::moved_directory() else { return load(path, any_file_system, known) };
+fn load_release(
+    path: &Path,
+    any_file_system: bool,
+    known: &[OutboxLocation],
+    scope: &HintScope,
+) -> Result<(RelayConfig, Config), String> {
+    let Some(directory) = workdir::moved_directory() else { return load(path, any_file_system, known, scope) };
     // The running relay knows its files by relative paths, so it must not move for a configuration that is refused.
-    load(&directory.join(path), any_file_system, known)?;
+    load(&directory.join(path), any_file_system, known, scope)?;
     let previous = std::env::current_dir();
     std::env::set_current_dir(directory).map_err(|error| format!("cannot enter {}: {error}", directory.display()))?;
-    load(path, any_file_system, known).inspect_err(|_| drop(previous.and_then(std::env::set_current_dir)))
+    load(path, any_file_system, known, scope).inspect_err(|_| drop(previous.and_then(std::env::set_current_dir)))
 }
 
 /// The configuration, or everything that is wrong with it.
-fn load(path: &Path, any_file_system: bool, known: &[OutboxLocation]) -> Result<(RelayConfig, Config), String> {
+fn load(
+    path: &Path,
+    any_file_system: bool,
+    known: &[OutboxLocation],
+    scope: &HintScope,
+) -> Result<(RelayConfig, Config), String> {
     let config = Config::load(path, LoadPurpose::Deliver).map_err(|error| match &error {
         ConfigError::Invalid { source_file, problems } => {
             let errors = problems.iter().filter(|problem| problem.severity == Severity::Error);
-            errors.map(|problem| one_line(source_file, problem)).collect::<Vec<_>>().join("; ")
+            errors.map(|problem| one_line(source_file, problem, scope)).collect::<Vec<_>>().join("; ")
         }
         other => other.to_string(),
     })?;
-    crate::hints::remember_tables(&config);
     for warning in &config.warnings {
-        tracing::warn!("{}", one_line(&config.source, warning));
+        tracing::warn!("{}", one_line(&config.source, warning, scope));
     }
     let relay = config.relay_with_defaults();
     if names_nobody(&config) {
@@ -221,7 +234,7 @@ fn load(path: &Path, any_file_system: bool, known: &[OutboxLocation]) -> Result<
     }
     // A new path that leads nowhere is more likely a mistake than a database to wait for.
     let waits = |location: &OutboxLocation| known.contains(location);
-    check_files(&config, &relay, any_file_system, waits).map_err(|failure| match failure {
+    check_files(&config, &relay, any_file_system, waits, scope).map_err(|failure| match failure {
         CommandError::User { message, .. } | CommandError::Unexpected { message, .. } => message,
         _ => "an outbox cannot be used".to_owned(),
     })?;

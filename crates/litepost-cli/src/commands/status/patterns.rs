@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use litepost::StoreError;
+use litepost_core::{Hint, HintScope, hint};
 use litepost_relay::config::OutboxFile;
 use litepost_store::health::{HealthProblem, Severity};
 
@@ -88,7 +89,7 @@ impl PatternStatuses {
     }
 
     /// Names the problems of each file, and adds the skipped files to their replicas or reports them. True if one cannot be read.
-    pub(super) fn annotate_rows(&self, rows: &mut [StatusRow]) -> bool {
+    pub(super) fn annotate_rows(&self, rows: &mut [StatusRow], scope: &HintScope) -> bool {
         for pattern in &self.patterns {
             for outbox in rows.iter_mut().filter(|row| pattern.covers_row(row)).flat_map(|row| &mut row.outboxes) {
                 let problems = outbox.status.problems.iter().filter(|problem| problem.severity() > Severity::Notice);
@@ -104,10 +105,12 @@ impl PatternStatuses {
             }
 
             if pattern.is_replica_source {
-                add_skipped_sources(pattern, rows);
+                add_skipped_sources(pattern, rows, scope);
             } else {
-                let describe_skip = |(path, error): &(PathBuf, StoreError)| describe_skipped_file(path, error);
-                for line in truncate_list(pattern.skipped_files.iter().map(describe_skip), "`litepost doctor`") {
+                let describe_skip = |(path, error): &(PathBuf, StoreError)| describe_skipped_file(path, error, scope);
+                for line in
+                    truncate_list(pattern.skipped_files.iter().map(describe_skip), &hint!("`litepost doctor`"), scope)
+                {
                     report::say(&format!("warning: {line}"));
                 }
             }
@@ -150,9 +153,14 @@ impl PatternStatuses {
     }
 
     /// Prints the files that have a problem, and then those that wait.
-    pub(super) fn print_attention(&self, rows: &[StatusRow], out: &mut BufferedStdout) -> Result<(), CommandError> {
-        self.print_files(rows, ["NEEDS ATTENTION", "PROBLEMS"], |outbox| &outbox.problems, out)?;
-        self.print_files(rows, ["WAITING", "NOTICES"], |outbox| &outbox.notices, out)
+    pub(super) fn print_attention(
+        &self,
+        rows: &[StatusRow],
+        out: &mut BufferedStdout,
+        scope: &HintScope,
+    ) -> Result<(), CommandError> {
+        self.print_files(rows, ["NEEDS ATTENTION", "PROBLEMS"], |outbox| &outbox.problems, out, scope)?;
+        self.print_files(rows, ["WAITING", "NOTICES"], |outbox| &outbox.notices, out, scope)
     }
 
     /// Prints a table of the files for which `problem_kinds` returns any, the most urgent first.
@@ -162,6 +170,7 @@ impl PatternStatuses {
         [file_heading, kinds_heading]: [&'static str; 2],
         problem_kinds: fn(&OutboxRow) -> &[&'static str],
         out: &mut BufferedStdout,
+        scope: &HintScope,
     ) -> Result<(), CommandError> {
         let all_files = self.multi_file_rows(rows).flat_map(|row| row.outboxes.iter().map(move |outbox| (row, outbox)));
         let mut affected_files: Vec<(&StatusRow, &OutboxRow)> =
@@ -186,28 +195,34 @@ impl PatternStatuses {
             out.line(format_args!("\n{}", output::trimmed(&table)))?;
         }
         match affected_files.len().checked_sub(MAX_LISTED_FILES) {
-            Some(unlisted_count @ 1..) => out.line(describe_remainder(unlisted_count, JSON_STATUS_COMMAND)),
+            Some(unlisted_count @ 1..) => out.line(describe_remainder(unlisted_count, &json_status_command(), scope)),
             _ => Ok(()),
         }
     }
 }
 
-pub(super) const JSON_STATUS_COMMAND: &str = "`litepost status --json`";
+pub(super) fn json_status_command() -> Hint {
+    hint!("`litepost status --json`")
+}
 
-fn describe_remainder(count: usize, full_list_command: &str) -> String {
-    crate::hints::complete(&format!("and {count} more; see {full_list_command}"))
+fn describe_remainder(count: usize, full_list_command: &Hint, scope: &HintScope) -> String {
+    hint!("and {count} more; see {full_list_command}").render(scope)
 }
 
 /// The first few of `lines`, followed by a line that counts the others and refers to `full_list_command`.
-pub(super) fn truncate_list(lines: impl Iterator<Item = String>, full_list_command: &str) -> Vec<String> {
+pub(super) fn truncate_list(
+    lines: impl Iterator<Item = String>,
+    full_list_command: &Hint,
+    scope: &HintScope,
+) -> Vec<String> {
     let mut lines: Vec<String> = lines.collect();
     let unlisted_count = lines.drain(lines.len().min(MAX_LISTED_FILES)..).count();
-    lines.extend((unlisted_count > 0).then(|| describe_remainder(unlisted_count, full_list_command)));
+    lines.extend((unlisted_count > 0).then(|| describe_remainder(unlisted_count, full_list_command, scope)));
     lines
 }
 
 /// Adds the skipped files to the pattern's replicas, or reports them if none has started.
-fn add_skipped_sources(pattern: &PatternStatus, rows: &mut [StatusRow]) {
+fn add_skipped_sources(pattern: &PatternStatus, rows: &mut [StatusRow], scope: &HintScope) {
     let skipped_sources: Vec<SourceRow> =
         pattern.skipped_files.iter().map(|(path, error)| SourceRow::from_read_error(path, error)).collect();
     if skipped_sources.is_empty() {
@@ -217,14 +232,14 @@ fn add_skipped_sources(pattern: &PatternStatus, rows: &mut [StatusRow]) {
     let mut replica_rows = rows.iter_mut().filter(|row| !row.sources.is_empty() && pattern.covers_row(row)).peekable();
     if replica_rows.peek().is_none() {
         report::say(&format!("warning: skipping {}", sources::describe_totals(&skipped_sources)));
-        for finding in sources::grouped_findings(&skipped_sources) {
-            report::say(&harmless(&finding.to_string()));
+        for finding in sources::grouped_findings(&skipped_sources, scope) {
+            report::say(&harmless(&finding.render(scope).to_string()));
         }
     }
 
     for row in replica_rows {
         row.sources.extend_from_slice(&skipped_sources);
         // Recomputes the row's findings.
-        row.describe();
+        row.describe(scope);
     }
 }

@@ -235,7 +235,9 @@ pub(super) mod tests {
             (audit.delivered, audit.pending, audit.oldest_age_ms) = (delivered, 12, Some(40));
             let mut webhook = row("webhook", "open");
             (webhook.pending, webhook.oldest_age_ms) = (130_412, Some(1_260_000));
-            webhook.note(HealthProblem::Unavailable { error: "connection\u{1b}[31m refused".into() });
+            webhook.note(HealthProblem::Unavailable {
+                error: litepost_store::LaneError::new("connection\u{1b}[31m refused"),
+            });
             let growth = OutboxSize { log_rows: 130_600, file_bytes: 73_400_320, free_bytes: 0, wal_bytes: 4_194_304 };
             webhook.outboxes = vec![OutboxRow {
                 location: litepost_relay::stores::OutboxLocation::File("shop.db".into()),
@@ -252,7 +254,9 @@ pub(super) mod tests {
             }];
             let mut warehouse = row("warehouse", "stalled");
             warehouse.dead = 3;
-            warehouse.note(HealthProblem::Stopped { error: "event 7 is missing from the log".into() });
+            warehouse.note(HealthProblem::Stopped {
+                error: litepost_store::LaneError::new("event 7 is missing from the log"),
+            });
             let mut fresh = row("fresh", "closed");
             fresh.paused = vec![PauseRecord {
                 destination: "shop.fresh".into(),
@@ -264,7 +268,7 @@ pub(super) mod tests {
             }];
             fresh.note(HealthProblem::Paused(fresh.paused.clone()));
             let mut rows = vec![audit, webhook, warehouse, fresh];
-            rows.iter_mut().for_each(StatusRow::describe);
+            rows.iter_mut().for_each(|row| row.describe(&litepost_core::HintScope::default()));
             screen.take(ScreenInput::Looked { rows: Ok(rows), at: Duration::from_secs(at) });
         }
         screen.selected = 1;

@@ -2,7 +2,7 @@
 //!
 //! `tests/release/record-0.1.3.sh` shows what each installation holds. Receivers, time zones and shared tables are in `system.rs`.
 
-use litepost_core::{DeliveryStop, StopReason};
+use litepost_core::StopReason;
 use litepost_testkit::cli::Project;
 
 use super::data::{deliver, ids, text};
@@ -73,8 +73,9 @@ fn a_stored_stop_keeps_its_reason_and_ends_with_its_command() {
     ] {
         let project = installation(&format!("0.1.3/{name}"));
         let stored = text(&project, "shop.db", "SELECT state_error FROM litepost_cursor");
-        let stop = DeliveryStop::read(&stored).unwrap();
-        assert!(stop.reason == reason && !stop.cause.contains("[stop"), "{stop:?}");
+        let error = litepost_store::LaneError::decode(&stored);
+        let cause = error.cause.render(&litepost_core::HintScope::default());
+        assert!(error.stop.is_some_and(|stop| stop.reason == reason) && !cause.contains("[stop"), "{stored}");
         assert!(project.litepost(&["status"]).says(command.split(" --").next().unwrap()));
         Sqlite.execute(&project, "INSERT OR IGNORE INTO items VALUES ('blocked'), ('late')");
         project.good(&command.split(' ').collect::<Vec<_>>());

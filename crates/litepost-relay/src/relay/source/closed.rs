@@ -261,6 +261,7 @@ impl SourceTask {
         // the file at once.
         let has_replica_wake_failed = self.woken.has_failed;
         let probe = ClosedFileProbe {
+            hint_scope: self.config.hint_scope.clone(),
             path: self.config.path().to_owned(),
             coverage: TopicCoverage::default(),
             owner: self.owner.clone(),

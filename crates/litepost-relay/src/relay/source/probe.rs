@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use litepost::StoreError;
 use litepost::lanes::LaneStore;
-use litepost_core::Ordering;
+use litepost_core::{HintScope, Ordering};
 use litepost_engine::{LaneMemory, TopicCoverage, warn_if_full};
 use litepost_replicate::changes::CaptureDeclaration;
 use litepost_replicate::{ReplicaBacklogs, SchemaWatcher};
@@ -23,6 +23,7 @@ use crate::relay::connection::FileConnection;
 
 pub(super) struct ClosedFileProbe {
     pub(super) path: PathBuf,
+    pub(super) hint_scope: HintScope,
     pub(super) coverage: TopicCoverage,
     pub(super) owner: String,
     pub(super) lane_memory: LaneMemory,
@@ -92,7 +93,7 @@ impl ClosedFileProbe {
 
         // A file whose destination is paused or in backoff can fill up without being opened.
         if !lanes_have_work {
-            warn_if_full(&self.path.to_string_lossy(), LaneWrite::stored(store));
+            warn_if_full(&self.path.to_string_lossy(), LaneWrite::stored(store), &self.hint_scope);
         }
 
         // The replication triggers count as not installed if the schema has changed, or no replica is recorded yet. The

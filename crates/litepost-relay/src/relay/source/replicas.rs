@@ -4,7 +4,7 @@
 //! cause none. Invariant: when a turn ends, the replicas either have an event for such work or are woken again later.
 
 use litepost::lanes::LaneStore;
-use litepost_engine::{DestinationConfig, WriterHandle};
+use litepost_engine::{DestinationConfig, OutboxError, WriterHandle};
 use litepost_replicate::{Error, SchemaWatcher};
 
 use super::SourceTask;
@@ -40,13 +40,13 @@ impl SourceTask {
         }
 
         let wake_on_writer = move |lanes: &mut SqliteLanes| {
-            Ok(update_triggers_and_wake(lanes.store(), has_changed_replica).map_err(|error| error.to_string()))
+            Ok(update_triggers_and_wake(lanes.store(), has_changed_replica).map_err(OutboxError::other))
         };
         match writer.call_as(wake_on_writer).await.flatten() {
             Ok(()) => self.woken = ReplicaWakeState { replicas, has_failed: false },
-            Err(error) if self.woken.has_failed => tracing::debug!(%error, "cannot wake the replicas"),
+            Err(error) if self.woken.has_failed => tracing::debug!(?error, "cannot wake the replicas"),
             Err(error) => {
-                tracing::warn!(database = %self.config.path().display(), %error, "cannot wake the replicas; retrying");
+                tracing::warn!(database = %self.config.path().display(), error = error.render(&self.config.hint_scope), "cannot wake the replicas; retrying");
                 self.woken.has_failed = true;
             }
         }

@@ -6,8 +6,9 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
-use litepost_core::Millis;
-use litepost_engine::{Dispatcher, DrainOutcome, Outbox, explain};
+use litepost_core::{Hint, HintScope, Millis, hint};
+use litepost_engine::{Dispatcher, DrainOutcome, Outbox, OutboxError};
+use litepost_store::LaneError;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -36,7 +37,7 @@ struct ScheduleEntry {
     stored_time: Option<Millis>,
     next_attempt_at: Millis,
     /// Why the last attempt has failed.
-    error: Option<String>,
+    error: Option<Hint>,
     /// The previous occurrence, if a due one waits for its delivery.
     waiting_for: Option<PendingOccurrence>,
     has_warned_of_clock: bool,
@@ -160,30 +161,32 @@ impl RecurringScheduler {
             self.entries.borrow().iter().find_map(|entry| Some((entry.recurring.name.clone(), entry.error.clone()?)));
         let Some((name, error)) = first_failure else { return };
         for report in dispatcher.reports().iter_mut().filter(|report| report.drained == DrainOutcome::Everything) {
-            report.drained =
-                DrainOutcome::Failed { error: format!("cannot enqueue the recurring event {name}: {error}") };
+            report.drained = DrainOutcome::Failed {
+                error: LaneError::new(hint!("cannot enqueue the recurring event {name}: {error}")),
+            };
         }
     }
 
     /// Tries to enqueue the due occurrence of each selected entry, and records the results.
     async fn enqueue_matching(&self, outbox: &Arc<dyn Outbox>, is_selected: impl Fn(&ScheduleEntry) -> bool) {
+        let outbox_scope = outbox.hint_scope();
         for entry in self.entries_matching(is_selected) {
             let outbox = Arc::clone(outbox);
             let recurring = entry.recurring.clone();
             let is_first_attempt = entry.stored_time.is_none();
             let attempt = tokio::task::spawn_blocking(move || {
                 if outbox.is_replaced() {
-                    return Err("the outbox was replaced".to_owned());
+                    return Err(OutboxError::Replaced);
                 }
                 let state = outbox
                     .store()
                     .admin()
                     .and_then(|admin| recurring.enqueue(&*admin, is_first_attempt, clock::wall()));
-                state.map_err(|error| explain(&error))
+                state.map_err(OutboxError::from)
             });
 
-            let result = attempt.await.unwrap_or_else(|error| Err(error.to_string()));
-            self.update_entry(&entry, |current_entry| current_entry.record_attempt(result));
+            let result = attempt.await.unwrap_or_else(|error| Err(error.into()));
+            self.update_entry(&entry, |current_entry| current_entry.record_attempt(result, outbox_scope));
         }
         self.warn_of_wrong_clock();
     }
@@ -209,7 +212,7 @@ impl RecurringScheduler {
 
 impl ScheduleEntry {
     /// Records the result of an attempt to enqueue, and schedules the next one. Logs each new wait or error once.
-    fn record_attempt(&mut self, result: Result<ScheduleState, String>) {
+    fn record_attempt(&mut self, result: Result<ScheduleState, OutboxError>, scope: &HintScope) {
         match result {
             Ok(ScheduleState { time, waiting_for }) => {
                 if let Some(PendingOccurrence { destination, seq }) = &waiting_for
@@ -235,10 +238,11 @@ impl ScheduleEntry {
                 self.error = None;
             }
             Err(error) => {
+                let error = error.explain();
                 if self.error.as_ref() != Some(&error) {
                     tracing::warn!(
                         recurring = self.recurring.name,
-                        error,
+                        error = error.render(scope),
                         "cannot enqueue a recurring event; retrying"
                     );
                 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use litepost_core::Millis;
 use litepost_engine::{Dispatcher, LaneReport, OpenOutbox};
 use litepost_postgres::PostgresStore;
-use litepost_store::{Store as _, StoreError, StoreReader};
+use litepost_store::{LaneError, Store as _, StoreError, StoreReader};
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
@@ -69,7 +69,7 @@ impl SourceTask {
                     // The outbox may be a new one by now, and `start = "now"` must not skip its first events.
                     start_from_earliest(&mut self.destinations);
                 }
-                None if self.until_idle => return self.failed("stopped before delivery began"),
+                None if self.until_idle => return self.failed(&LaneError::new("stopped before delivery began")),
                 None => return reports,
                 Some(Err(error)) if self.until_idle => return self.failed(&self.describe_open_error(&error)),
                 Some(Err(error)) => {
@@ -166,7 +166,7 @@ impl SourceTask {
         let mut dispatcher =
             match Dispatcher::register(open_outbox, &mut self.destinations, destination_updates, settings).await {
                 Ok(dispatcher) => dispatcher,
-                Err(error) => return self.failed(&error),
+                Err(error) => return self.failed(&error.into()),
             };
 
         if self.until_idle {

@@ -8,10 +8,11 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use litepost::StoreError;
 use litepost::write_lock::MigrationGuard;
-use litepost_core::Millis;
+use litepost_core::{Millis, hint};
 use litepost_engine::log_scope::in_current_span;
 use litepost_engine::settings::OnCopy;
-use litepost_engine::{HousekeepingCarryover, LaneReport, WithdrawnSinks, explain};
+use litepost_engine::{HousekeepingCarryover, LaneReport, WithdrawnSinks};
+use litepost_store::LaneError;
 use litepost_store::lanes::HolderInfo;
 use tracing::Instrument as _;
 
@@ -189,10 +190,10 @@ impl SourceTask {
     }
 
     /// The error's message, prefixed with the outbox's name unless the message already has that name.
-    pub(super) fn describe_open_error(&self, error: &StoreError) -> String {
+    pub(super) fn describe_open_error(&self, error: &StoreError) -> LaneError {
         let outbox_name = self.config.location.to_string();
-        let message = explain(error);
-        if message.contains(&outbox_name) { message } else { format!("{outbox_name}: {message}") }
+        let prefix = if error.to_string().contains(&outbox_name) { String::new() } else { format!("{outbox_name}: ") };
+        LaneError::new(hint!("{prefix}{}", error.explain()))
     }
 
     /// Logs why the outbox cannot be opened, unless that repeats `logged_error`. If the outbox does not exist yet, all
@@ -207,7 +208,8 @@ impl SourceTask {
 
         // An outbox that appears in another schema during the wait is logged too.
         let is_plain_wait = matches!(error, StoreError::Missing { .. } | StoreError::NotMigrated);
-        let reason = if is_plain_wait { WAITING.to_owned() } else { explain(error) };
+        let message = error.explain().render(&self.config.hint_scope);
+        let reason = if is_plain_wait { WAITING.to_owned() } else { message.clone() };
         let is_expected = self.config.may_be_missing && matches!(error, StoreError::Missing { .. });
         if *logged_error == reason || is_expected {
             return;
@@ -215,7 +217,7 @@ impl SourceTask {
 
         let database = &self.config.location;
         if is_not_created_yet {
-            tracing::warn!(%database, error = explain(error), "{WAITING}");
+            tracing::warn!(%database, error = message, "{WAITING}");
         } else {
             tracing::error!(%database, error = reason, "cannot open the outbox; retrying");
         }

@@ -4,8 +4,9 @@ use std::sync::Arc;
 
 use litepost::StoreError;
 use litepost::sqloutbox::TableBacklog;
-use litepost_core::{DeliveryStop, Millis, StopReason};
+use litepost_core::{Millis, StopReason, hint};
 use litepost_engine::DrainOutcome;
+use litepost_store::LaneError;
 use litepost_store::breaker::BreakerState;
 use litepost_store::snapshot::Cursor;
 
@@ -17,7 +18,7 @@ pub(super) enum TableState {
     /// A relay is sending them.
     Delivering,
     /// The destination is unavailable, with this error.
-    Unavailable(String),
+    Unavailable(LaneError),
     /// The table is paused, or needs an operator.
     Stopped,
     /// No relay has taken them up.
@@ -25,11 +26,11 @@ pub(super) enum TableState {
     /// They stay for the next run, because the table's drain has finished.
     LeftForNextRun,
     /// The table's drain has given up, because of this outage.
-    GaveUp(String),
+    GaveUp(LaneError),
 }
 
 impl TableState {
-    fn failing(error: String, has_finished: bool) -> Self {
+    fn failing(error: LaneError, has_finished: bool) -> Self {
         if has_finished { Self::GaveUp(error) } else { Self::Unavailable(error) }
     }
 }
@@ -63,7 +64,10 @@ impl PendingTable {
             if awaits_rejected { backlog.oldest_created_at()? } else { backlog.first_created_at()? };
         if awaits_rejected && backlog.first_rejected == Some(first_created_at) {
             let error = format!("waiting for an earlier statement of the table {}, which is rejected", file.table);
-            return Some(Self { first_created_at, state: TableState::failing(error, drain_outcome.is_some()) });
+            return Some(Self {
+                first_created_at,
+                state: TableState::failing(LaneError::new(error), drain_outcome.is_some()),
+            });
         }
 
         let state = match drain_outcome {
@@ -75,10 +79,10 @@ impl PendingTable {
 
     /// Describes a table whose lost statements will be sent again. They can be of any age, and would undo the later tables' work.
     fn awaiting_recovery(table: &str, destination: &str, has_finished: bool) -> Self {
-        let error = format!(
+        let error = hint!(
             "waiting for the earlier table {table}, which has lost data; run `litepost rewind {destination} --lost`"
         );
-        Self { first_created_at: Millis(i64::MIN), state: TableState::failing(error, has_finished) }
+        Self { first_created_at: Millis(i64::MIN), state: TableState::failing(LaneError::new(error), has_finished) }
     }
 
     /// Describes a file that cannot be read, and so may hold statements of any age. A lock is temporary, but other
@@ -98,7 +102,7 @@ fn finished_state(outcome: DrainOutcome, backlog: &TableBacklog) -> Option<Table
     match outcome {
         // Later tables do not wait for statements that are blocked, or for a table that needs an operator.
         DrainOutcome::Blocked { .. } | DrainOutcome::Paused | DrainOutcome::Stalled { .. } => None,
-        DrainOutcome::Unavailable { error } | DrainOutcome::Failed { error } if is_delivery_stop(&error) => None,
+        DrainOutcome::Unavailable { error } | DrainOutcome::Failed { error } if error.stop.is_some() => None,
         DrainOutcome::Unavailable { error } => Some(TableState::GaveUp(error)),
         // The pending statements are all still in the legacy sqloutbox queue, whose import has stopped at a missing
         // row.
@@ -128,15 +132,20 @@ fn running_state(table: &str, destination: &str, backlog: &TableBacklog, progres
     // A lane of this relay publishes a cursor only while it delivers.
     let local_lanes: Vec<_> = progress.lanes_of(destination).filter(|lane| lane.cursor.is_some()).collect();
     if let Some(outage) = local_lanes.iter().find_map(|lane| lane.outage.as_ref()) {
-        let error = outage.message.clone();
-        return if is_delivery_stop(&error) { TableState::Stopped } else { TableState::Unavailable(error) };
+        return if outage.stop.is_some() {
+            TableState::Stopped
+        } else {
+            TableState::Unavailable(outage.clone().into())
+        };
     }
 
     let has_stored_outage = backlog.cursors.iter().any(|cursor| cursor.state_error.is_some());
     let has_lanes_elsewhere = local_lanes.len() < backlog.cursors.len();
     if has_stored_outage && has_lanes_elsewhere {
         // The stored error may quote a payload, which must not reach the log.
-        return TableState::Unavailable(format!("the destination is unavailable for the earlier table {table}"));
+        return TableState::Unavailable(LaneError::new(format!(
+            "the destination is unavailable for the earlier table {table}"
+        )));
     }
     TableState::Delivering
 }
@@ -144,9 +153,4 @@ fn running_state(table: &str, destination: &str, backlog: &TableBacklog, progres
 /// Whether the table has stopped because the destination lacks statements that it had confirmed.
 pub(super) fn has_lost_data(backlog: &TableBacklog) -> bool {
     backlog.cursors.iter().filter_map(Cursor::stop).any(|stop| stop.reason == StopReason::DestinationBehind)
-}
-
-/// Whether `error` reports a stop that needs an operator, rather than an outage.
-fn is_delivery_stop(error: &str) -> bool {
-    DeliveryStop::read(error).is_some()
 }

@@ -8,6 +8,7 @@ use litepost_core::pipeline::{Delivery, DeliveryOrder};
 use litepost_core::{Seq, Unavailable, UnavailableKind};
 use litepost_engine::table_gate::TableGate;
 use litepost_engine::{DrainOutcome, LaneId};
+use litepost_store::LaneError;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
@@ -29,7 +30,7 @@ pub(super) struct LaneGate {
     /// The newest event that was offered, and when it first was.
     newest_offered: Mutex<Option<(Seq, Instant)>>,
     /// The earlier table's error during the last wait.
-    awaited_error: Mutex<Option<String>>,
+    awaited_error: Mutex<Option<LaneError>>,
     finished_tables: Mutex<Vec<String>>,
 }
 
@@ -74,7 +75,7 @@ impl LaneGate {
         let other_tables = Arc::clone(&self.other_tables);
         let statements = statements.clone();
         let admission = tokio::task::spawn_blocking(move || other_tables.check(&statements, waited_ms)).await;
-        admission.map_err(|_| unsent_outage("cannot read the earlier tables".to_owned()))
+        admission.map_err(|_| unsent_outage(LaneError::new("cannot read the earlier tables")))
     }
 
     /// Waits until the first statement is admitted or left for the next run, or the lane stops. Also returns when an
@@ -194,6 +195,7 @@ impl TableGate for LaneGate {
     }
 }
 
-fn unsent_outage(error: String) -> Unavailable {
-    Unavailable::new(UnavailableKind::Server, error).unsent()
+fn unsent_outage(error: LaneError) -> Unavailable {
+    let (message, hint) = error.cause.split_prose();
+    Unavailable::new(UnavailableKind::Server, message).with_hint(hint).unsent()
 }

@@ -190,7 +190,10 @@ fn names_that_lead_inside_are_refused_when_they_are_resolved() {
     desk.write_many(3, 2);
     let report = desk.drain();
     let DrainOutcome::Unavailable { error } = &report.lanes[0].drained else { panic!("{report:?}") };
-    assert!(error.contains("which is not a public address; set allow_private_addresses = true to allow it"), "{error}");
+    assert!(
+        error.encode().contains("which is not a public address; set allow_private_addresses = true to allow it"),
+        "{error:?}"
+    );
     assert_eq!((server.asked(), desk.dead()), (0, 0));
     // An address is refused before anything runs, in every spelling.
     for host in ["127.0.0.1", "2130706433", "0x7f.1", "[::1]", "[::ffff:10.0.0.1]", "169.254.169.254", "[fd00::1]"] {

@@ -35,7 +35,7 @@ async fn a_changed_number_of_lanes_is_never_applied_silently() {
             desk.outbox.execute_batch("DELETE FROM litepost_cursor").unwrap();
             with_lanes(&target, &desk, lanes);
             let report = desk.drain().await;
-            let refused = |drained: &DrainOutcome| matches!(drained, DrainOutcome::Unavailable { error } if error.contains("written with lanes = 2"));
+            let refused = |drained: &DrainOutcome| matches!(drained, DrainOutcome::Unavailable { error } if error.encode().contains("written with lanes = 2"));
             assert!(!report.lanes.is_empty());
             assert!(report.lanes.iter().all(|lane| refused(&lane.drained)), "{}: {report:?}", target.kind());
             assert_eq!(target.rows(applied), "12|12", "{}: nothing is doubled", target.kind());

@@ -291,7 +291,7 @@ async fn a_certificate_is_checked() {
         trust(&desk, &trusted);
         let report = desk.drain().await;
         assert!(
-            matches!(only(&report), DrainOutcome::Unavailable { error } if error.contains("certificate")),
+            matches!(only(&report), DrainOutcome::Unavailable { error } if error.encode().contains("certificate")),
             "{report:?}"
         );
     }
@@ -341,7 +341,7 @@ async fn a_table_that_cannot_be_rolled_back_is_refused_before_anything_is_writte
     desk.statement("k", "INSERT INTO stock VALUES (?, ?)", &[1, 1]);
     let report = desk.drain().await;
     assert!(
-        matches!(only(&report), DrainOutcome::Unavailable { error } if error.contains("engine MyISAM")),
+        matches!(only(&report), DrainOutcome::Unavailable { error } if error.encode().contains("engine MyISAM")),
         "{report:?}"
     );
     assert_eq!(rows(&server), "");
@@ -464,7 +464,7 @@ async fn a_restored_outbox_is_recognised_by_the_ledger_and_applies_nothing() {
     desk.statement("k", "INSERT INTO stock VALUES (?, ?)", &[3, 1]);
     let report = desk.drain().await;
     assert!(
-        matches!(only(&report), DrainOutcome::Unavailable { error } if error.contains("restored from a backup or copied")),
+        matches!(only(&report), DrainOutcome::Unavailable { error } if error.encode().contains("restored from a backup or copied")),
         "{report:?}"
     );
     assert_eq!(rows(&server), "1=1 2=1", "the new event is neither applied nor taken for applied");

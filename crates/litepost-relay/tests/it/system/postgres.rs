@@ -253,7 +253,7 @@ async fn a_certificate_is_checked() {
         trust(&desk, &trusted);
         let report = desk.drain().await;
         assert!(
-            matches!(only(&report), DrainOutcome::Unavailable { error } if error.contains("certificate")),
+            matches!(only(&report), DrainOutcome::Unavailable { error } if error.encode().contains("certificate")),
             "{report:?}"
         );
     }
@@ -280,7 +280,7 @@ async fn a_restored_file_is_recognised_by_its_mark_and_by_the_ledger_and_goes_on
     desk.statement("k", "INSERT INTO stock VALUES (?, ?)", &[3, 1]);
     let report = desk.drain().await;
     assert!(
-        matches!(only(&report), DrainOutcome::Unavailable { error } if error.contains("`litepost adopt`")),
+        matches!(only(&report), DrainOutcome::Unavailable { error } if error.encode().contains("`litepost adopt`")),
         "{report:?}"
     );
     assert_eq!(rows(&server), "1=1 2=1");

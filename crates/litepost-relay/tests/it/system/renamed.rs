@@ -24,7 +24,10 @@ fn configure(desk: &Desk, target: &Target, name: &str, table: &str) -> Config {
 
 async fn stops_with(desk: &Desk, words: &str) {
     let report = desk.drain().await;
-    assert!(matches!(only(&report), DrainOutcome::Unavailable { error } if error.contains(words)), "{report:?}");
+    assert!(
+        matches!(only(&report), DrainOutcome::Unavailable { error } if error.encode().contains(words)),
+        "{report:?}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]

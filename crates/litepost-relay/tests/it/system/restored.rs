@@ -50,8 +50,8 @@ async fn a_target_that_was_restored_from_its_backup_is_noticed_and_gets_what_it_
         desk.statement("k", "INSERT INTO stock VALUES (?, 1)", &[5]);
         let lost = |report: &RunReport, remembers: &str| match only(report) {
             DrainOutcome::Unavailable { error } => {
-                assert!(error.contains("up to position 4, but its ledger records"), "{error}");
-                assert!(error.contains(remembers), "{error}");
+                assert!(error.encode().contains("up to position 4, but its ledger records"), "{error:?}");
+                assert!(error.encode().contains(remembers), "{error:?}");
             }
             other => panic!("{}: {other:?}", target.kind()),
         };
@@ -137,7 +137,7 @@ async fn what_several_lanes_have_lost_is_applied_again_and_nothing_twice() {
             write(&mut desk, 41..=45);
             for _ in 0..2 {
                 let report = desk.drain().await;
-                let lost = |drained: &DrainOutcome| matches!(drained, DrainOutcome::Unavailable { error } if error.contains("has lost data"));
+                let lost = |drained: &DrainOutcome| matches!(drained, DrainOutcome::Unavailable { error } if error.encode().contains("has lost data"));
                 assert!(report.lanes.iter().any(|lane| lost(&lane.drained)), "{}: {report:?}", target.kind());
             }
             apply_what_is_lost(&desk).await;

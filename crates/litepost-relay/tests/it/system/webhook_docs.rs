@@ -75,7 +75,7 @@ fn exchange(receiver: &Receiver, desk: &mut Desk) {
     desk.configure("webhook", "timeout = \"2s\"", &connection(proxy.port(), "[]"));
     let report = desk.drain();
     let DrainOutcome::Unavailable { error } = &report.lanes[0].drained else { panic!("{report:?}") };
-    assert!(error.contains("401") && desk.delivered() == 0, "{error}");
+    assert!(error.encode().contains("401") && desk.delivered() == 0, "{error:?}");
     let other = "[\"whsec_C2FVsBQIhrscChlQIMV+b5sSYspob7oD\"]";
     desk.configure("webhook", "timeout = \"2s\"", &connection(proxy.port(), other));
     assert!(matches!(desk.drain().lanes[0].drained, DrainOutcome::Unavailable { .. }), "another's secret");

@@ -2,6 +2,7 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
+use litepost_core::HintScope;
 use litepost_replicate::{ReplicationOptions, UninstallOutcome, progress, remove, stored_options, uninstall};
 
 use super::{NAME, Pair, failure, fill, number, only, open, rows};
@@ -239,5 +240,9 @@ fn a_schema_that_was_loaded_without_its_settings_asks_for_a_migration() {
     let (pair, _) = Pair::replicated("CREATE TABLE t (id INTEGER PRIMARY KEY)");
     pair.run("DELETE FROM litepost_meta");
     let error = pair.replication().plan().unwrap_err();
-    assert!(error.hint().contains("litepost migrate"), "{error}: {}", error.hint());
+    assert!(
+        error.hint().render(&HintScope::default()).contains("litepost migrate"),
+        "{error}: {}",
+        error.hint().render(&HintScope::default())
+    );
 }

@@ -1,5 +1,6 @@
 //! Loading into tables that the application has created in PostgreSQL, as their owner and without further privileges.
 
+use litepost_core::HintScope;
 use litepost_replicate::destination::TargetAddress;
 use litepost_replicate::{Error, Replication};
 
@@ -162,7 +163,7 @@ fn a_sequence_that_no_column_uses_needs_evidence_or_a_choice(server: &Server) {
         let choices = vec![("rest".into(), choice.into()), ("*".into(), "keep".into())];
         let refusal = app.replication().with_sequences(choices).cutover(dry_run).unwrap_err();
         assert_eq!(refusal.to_string(), "the sequence rest cannot continue after 40, because its range is 1 to 39");
-        assert!(refusal.hint().contains("ALTER SEQUENCE"), "{refusal:?}");
+        assert!(refusal.hint().render(&HintScope::default()).contains("ALTER SEQUENCE"), "{refusal:?}");
     }
     server.sql("ALTER SEQUENCE rest NO MAXVALUE");
     app.sync("UPDATE t SET n = 41");
@@ -285,7 +286,7 @@ fn seed_rows_are_replaced_and_the_migration_history_is_kept(server: &Server) {
         ["alembic_version", "bird_migrations", "roles"].map(table).concat()
     };
     let refusal = |app: &App| match app.try_sync("") {
-        Err(Error::Refused { message, hint }) => format!("{message}: {hint}"),
+        Err(Error::Refused { message, hint }) => format!("{message}: {}", hint.render(&HintScope::default())),
         other => panic!("{other:?}"),
     };
     let mut app = app(server, &tables("seed"), &tables("ours"));

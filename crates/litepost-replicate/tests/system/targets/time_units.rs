@@ -2,6 +2,8 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use litepost_core::HintScope;
+
 use super::{App, Server};
 
 /// A source with the table `name`, whose column `at` has `values`.
@@ -49,7 +51,7 @@ pub(super) fn a_recognised_form_gets_only_its_own_advice(server: &Server) {
     server.sql(&format!("CREATE TABLE advised (id int PRIMARY KEY, at {})", timestamp_type(server)));
     let mut app = app_with_times(server, "advised", "REAL", "(0), (2461410.25), (2461411.123456789)");
     let advice = format!("{}:julian", timestamp_type(server));
-    for reason in [scan(&app), app.try_sync("").unwrap_err().hint().to_owned()] {
+    for reason in [scan(&app), app.try_sync("").unwrap_err().hint().render(&HintScope::default())] {
         assert!(reason.contains(&advice) && !reason.contains(":ms") && !reason.contains("--round"), "{reason}");
     }
 

@@ -74,7 +74,7 @@ fn report_missing_stream(settings: &Settings, connected: &ConnectedClient) -> In
     match stream::creation_obstacle(settings, connected) {
         Some((reason, hint)) => InspectionFinding::broken(format!("there is no stream {name}, and {reason}"), hint),
         None => InspectionFinding {
-            hint: LEAF_NODE_HINT.to_owned(),
+            hint: LEAF_NODE_HINT.into(),
             ..InspectionFinding::creates(format!("the stream {name}"))
         },
     }

@@ -8,8 +8,8 @@ use std::collections::{BTreeSet, HashMap};
 
 use litepost_core::pipeline::DeliveryOrder;
 use litepost_core::{
-    AppliedEvents, Event, FormerLaneWatermarks, LaneAssignment, Seq, SeqRanges, StopReason, Unavailable,
-    UnavailableKind,
+    AppliedEvents, Event, FormerLaneWatermarks, Hint, LaneAssignment, Seq, SeqRanges, StopReason, Unavailable,
+    UnavailableKind, hint,
 };
 use litepost_engine::{loss, recovery};
 use redis::aio::{ConnectionLike, MultiplexedConnection};
@@ -127,7 +127,7 @@ fn stop_for_loss(settings: &Settings, context: &SinkContext, state: &str, reache
         Unavailable::stopped(
             StopReason::DestinationBehind,
             &lost(settings, state, context.confirmed, reached),
-            &after_loss(context),
+            after_loss(context),
         )
     })
 }
@@ -135,7 +135,7 @@ fn stop_for_loss(settings: &Settings, context: &SinkContext, state: &str, reache
 /// The error for a loss: a stop, unless the configuration accepts it.
 pub(super) fn loss_error(settings: &Settings, context: &SinkContext, cause: String) -> Unavailable {
     match settings.on_loss {
-        OnLoss::Stop => Unavailable::stopped(StopReason::DestinationBehind, &cause, &after_loss(context)),
+        OnLoss::Stop => Unavailable::stopped(StopReason::DestinationBehind, &cause, after_loss(context)),
         OnLoss::Continue => Unavailable::new(UnavailableKind::Server, cause),
     }
 }
@@ -271,8 +271,8 @@ async fn take(
         .map_err(|e: RedisError| unavailable(&settings.shown, &e))
 }
 
-fn unreadable(error: &str) -> Unavailable {
-    Unavailable::new(UnavailableKind::Server, format!("the log cannot be read: {error}"))
+fn unreadable(error: &litepost_engine::OutboxError) -> Unavailable {
+    error.to_outage(UnavailableKind::Server, "the log cannot be read")
 }
 
 /// Key of a lane's state.
@@ -340,14 +340,14 @@ pub(super) async fn on_loss(
 ) -> Result<(), Unavailable> {
     loss::record(context, Seq(confirmed)).await?;
     if settings.on_loss == OnLoss::Stop {
-        return Err(loss::stopped(context, StopReason::DestinationBehind, cause, &after_loss(context)));
+        return Err(loss::stopped(context, StopReason::DestinationBehind, cause, after_loss(context)));
     }
     tracing::warn!(destination = %context.destination, "resuming without the lost entries: {cause}");
     Ok(())
 }
 
-fn after_loss(context: &SinkContext) -> String {
-    format!(
+fn after_loss(context: &SinkContext) -> Hint {
+    hint!(
         "Restore its data, run `litepost rewind {} --to SEQ --reapply` with the first missing event, or set \
          on_loss = \"continue\" to resume without the lost entries",
         context.destination
@@ -393,8 +393,10 @@ async fn is_the_log_s(settings: &Settings, context: &SinkContext, seq: i64, id: 
             settings.shown,
             recovery::dispute(context, context.epoch)
         ),
-        "Put the original back, or run `litepost adopt` to deliver this copy's pending events (duplicates are \
-         possible). Add --in-place if the outbox was restored in place",
+        hint!(
+            "Put the original back, or run `litepost adopt` to deliver this copy's pending events (duplicates are \
+         possible). Add --in-place if the outbox was restored in place"
+        ),
     ))
 }
 

@@ -18,9 +18,7 @@ use std::sync::{Arc, Weak};
 use futures_util::future::BoxFuture;
 use litepost_connect::settings;
 use litepost_core::pipeline::DeliveryOrder;
-use litepost_core::{
-    DeliveryStop, EventRef, Ordering, Outcome, Rejection, Seq, StopReason, Unavailable, UnavailableKind, line_hash,
-};
+use litepost_core::{EventRef, Ordering, Outcome, Rejection, Seq, StopReason, Unavailable, UnavailableKind, line_hash};
 use litepost_engine::sink::SinkCapabilities;
 use parking_lot::Mutex;
 use serde::Deserialize;
@@ -120,13 +118,12 @@ impl SinkFactory for Factory {
             let (path, sync) = (self.path.clone(), self.sync);
             let opened = blocking(&open, move |open| Ok(EventFile::current(open, &path, sync)?.asks(writer))).await;
             // Deleting the journal ends the stop, and does not bring the lines back.
-            let stop = opened.as_ref().err().and_then(|error| DeliveryStop::read(&error.message));
-            if stop.is_some_and(|stop| stop.reason == StopReason::FileTruncated) {
+            if opened.as_ref().is_err_and(|error| error.stop == Some(StopReason::FileTruncated)) {
                 litepost_engine::loss::record_settled(context).await?;
             }
             // A file stops only when lines may be missing from it.
-            let is_asked = opened.map_err(|error| match DeliveryStop::read(&error.message) {
-                Some(stop) => litepost_engine::loss::stopped(context, stop.reason, stop.cause, stop.remedy),
+            let is_asked = opened.map_err(|error| match error.stop {
+                Some(reason) => litepost_engine::loss::stopped(context, reason, &error.message, error.hint),
                 None => error,
             })?;
             let sink = FileSink {

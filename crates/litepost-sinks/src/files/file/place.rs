@@ -10,7 +10,7 @@ use std::time::UNIX_EPOCH;
 use flate2::read::MultiGzDecoder;
 use litepost::location::directory;
 use litepost::platform::{FileId, file_id, open_file_id};
-use litepost_core::{StopReason, Unavailable, UnavailableKind};
+use litepost_core::{StopReason, Unavailable, UnavailableKind, hint};
 
 use super::journal;
 use super::recent::{LineIdentity, line_digest, short_digest};
@@ -162,7 +162,7 @@ impl FilePosition {
                 &format!(
                     "{path} has lost data: it was truncated, and no copy beside it has all {offset} bytes that were delivered"
                 ),
-                &format!(
+                hint!(
                     "Rotate by renaming, not with copytruncate. Move a complete, uncompressed copy to {recovery_path}. Without one, \
                      run `litepost rewind DESTINATION --to N` with the first missing event that is still stored, and delete {journal_path}"
                 ),

@@ -2,7 +2,7 @@
 //!
 //! Called by the sink's `inspect`, in read-only transactions. Invariant: only the catalog is queried.
 
-use litepost_core::{BindValue, Unavailable};
+use litepost_core::{BindValue, Unavailable, hint};
 use litepost_sql::dialect::Dialect;
 use litepost_sql::{SqlFault, ledger};
 
@@ -57,7 +57,7 @@ pub(super) async fn check_write_access(
         }
     }
     if must_create_ledger && let Some(reason) = query_text(session, CANNOT_CREATE_REASON_QUERY, &[]).await? {
-        let hint = format!(
+        let hint = hint!(
             "grant CREATE on the schema, or have its owner run the SQL from `litepost schema --target {destination}`"
         );
         findings.push(InspectionFinding::broken(format!("the ledger cannot be created: {reason}"), hint));

@@ -2,7 +2,7 @@
 //!
 //! Invariant: nothing is written to a ledger that contradicts the outbox, as far as that shows without the log.
 
-use litepost_core::{RetryHint, Unavailable, UnavailableKind};
+use litepost_core::{RetryHint, Unavailable, UnavailableKind, hint};
 use litepost_engine::recovery::{self, Ledger, OutboxEvidence};
 use litepost_sql::SqlFault;
 use litepost_sql::ledger::records::{RecordBounds, probes};
@@ -150,11 +150,12 @@ async fn read_or_create_ledger(
             connection.ask(&query.sql, &query.values).await
         }
         Err(SqlFault::Rejected(rejection)) if rejection.retry == RetryHint::Hold => {
-            let message = format!(
-                "the destination has no ledger ({}); set auto_schema = true, or run the SQL from `litepost schema --target {}`",
-                rejection.message, context.destination
+            let message = format!("the destination has no ledger ({})", rejection.message);
+            let hint = hint!(
+                "; set auto_schema = true, or run the SQL from `litepost schema --target {}`",
+                context.destination
             );
-            return Err(Unavailable::new(UnavailableKind::Denied, message));
+            return Err(Unavailable::new(UnavailableKind::Denied, message).with_hint(hint));
         }
         rows => rows,
     };

@@ -4,10 +4,11 @@
 
 use std::time::Duration;
 
-use litepost_core::{BindValue, RetryHint, Unavailable};
+use litepost_core::{BindValue, RetryHint, Unavailable, hint};
 use litepost_engine::recovery::{Ledger, LedgerConflict, OutboxEvidence, decide};
 use litepost_sql::SqlFault;
 use litepost_sql::dialect::{Dialect, ORIGIN_COLUMN, SEQ_COLUMN};
+use litepost_store::LaneError;
 
 use super::engine::late;
 use super::ledger;
@@ -75,10 +76,7 @@ async fn ledger_of(
         } else {
             InspectionFinding::broken(
                 format!("the destination has no ledger ({} missing), and auto_schema = false", missing.join(", ")),
-                format!(
-                    "run the SQL from `litepost schema --target {}`, or set auto_schema = true",
-                    context.destination
-                ),
+                hint!("run the SQL from `litepost schema --target {}`, or set auto_schema = true", context.destination),
             )
         });
         return Ok(());
@@ -96,12 +94,12 @@ async fn ledger_of(
                 conflicts
                     .into_iter()
                     .find(is_about_lanes)
-                    .map(|conflict| InspectionFinding::broken(conflict.error(context).message, "")),
+                    .map(|conflict| InspectionFinding::broken(LaneError::from(conflict.error(context)).encode(), "")),
             );
         }
         Err(SqlFault::Rejected(r)) => found.push(InspectionFinding::broken(
             format!("the destination's ledger does not have the schema that this version expects: {}", r.message),
-            format!("compare it with the output of `litepost schema --target {}`", context.destination),
+            hint!("compare it with the output of `litepost schema --target {}`", context.destination),
         )),
         Err(fault) => return Err(unavailable(fault)),
     }

@@ -5,8 +5,8 @@
 
 use std::collections::HashSet;
 
-use litepost_core::OrderingGroupKind;
 use litepost_core::pipeline::{BlockedState, OperatorDecisions};
+use litepost_core::{OrderingGroupKind, hint};
 
 use super::InOrderReplayRequest;
 use super::group_letters::LettersByGroup;
@@ -95,7 +95,7 @@ pub(super) fn require_named_letters(
     match request.selection.ids.iter().find(is_omitted_and_open) {
         Some(dead_id) => Err(refused(
             format!("dead letter {dead_id} holds no key or topic that this replay releases"),
-            "give its --key or --topic; `litepost dead list` shows them",
+            hint!("give its --key or --topic; `litepost dead list` shows them"),
         )),
         None => Ok(()),
     }

@@ -7,7 +7,7 @@ use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, HashMap, HashSet};
 
 use litepost_core::pipeline::BlockedState;
-use litepost_core::{DeadReason, Event, LaneAssignment, Ordering, OrderingGroup, OrderingGroupKind, Seq};
+use litepost_core::{DeadReason, Event, LaneAssignment, Ordering, OrderingGroup, OrderingGroupKind, Seq, hint};
 
 use super::group_letters::LaneAndGroup;
 use super::selection::LetterSelection;
@@ -17,7 +17,6 @@ use crate::admin::{BlockedGroupInLane, KeyFilter};
 use crate::dead::{DeadFilter, DeadSummary};
 use crate::operations::replay::{read_unresolved_letter, replay_envelope, unknown_letter_error};
 use crate::operations::{OperationScope, refused};
-use crate::remedy::Remedy;
 use crate::snapshot::{DeadRead, Snapshot};
 
 /// The dead letters of one held ordering group, or all of those whose groups are not held.
@@ -50,7 +49,7 @@ impl InOrderReplayGroup {
         let released_error = || {
             refused(
                 format!("{group} was released during the replay"),
-                "check `litepost status`, then run the command again",
+                hint!("check `litepost status`, then run the command again"),
             )
         };
         find_held_group(snapshot, destination, *lane, group)?.ok_or_else(released_error).map(Some)
@@ -222,7 +221,7 @@ fn select_in_held_group(
     {
         return Err(refused(
             format!("dead letter {} holds {}, and is not selected", letter.dead_id, held_group.line),
-            "give its ID together with those of the others, or give it up with `litepost dead discard ID`",
+            hint!("give its ID together with those of the others, or give it up with `litepost dead discard ID`"),
         ));
     }
 
@@ -344,7 +343,7 @@ pub(super) fn require_replayable_in_order(
     // A scheduled event has no place in the order of its key, so it may overtake the held events.
     if follows_held_event && holds::is_unscheduled(snapshot, letter.dead_id)? {
         let message = format!("dead letter {dead_id} is newer than the held event {}", held_group.row.first);
-        return Err(refused(message, Remedy::ReplayOutOfOrder.hint()));
+        return Err(super::out_of_order_only(&letter.destination, message));
     }
     Ok(())
 }

@@ -5,8 +5,8 @@
 
 use std::collections::HashMap;
 
-use litepost_core::Seq;
 use litepost_core::pipeline::OperatorDecisions;
+use litepost_core::{Seq, hint};
 
 use super::groups::{count_unresolved, is_unresolved, lane_and_group_of};
 use super::{InOrderReplayRequest, append_replays, scope_of};
@@ -18,7 +18,6 @@ use crate::operations::chunks::TransactionBudget;
 use crate::operations::operator::OperationTx;
 use crate::operations::replay::{ReplayAppender, read_unresolved_letter};
 use crate::operations::{ReplayedDeadLetter, cursors, refused};
-use crate::remedy::Remedy;
 use crate::snapshot::Snapshot;
 
 /// The most dead letters and held events in the transaction, which SQLite's producers wait for.
@@ -122,7 +121,7 @@ fn take_waiting_replays(
         let Ok(index) = held_events.binary_search_by_key(&replay_seq, |event| event.seq) else {
             return Err(refused(
                 format!("the replay of dead letter {} is no longer held", letter.dead_id),
-                "run `litepost status` to see whether its key is still held",
+                hint!("run `litepost status` to see whether its key is still held"),
             ));
         };
         waiting_replays.insert(letter.dead_id, held_events.remove(index));
@@ -202,16 +201,16 @@ fn list_held_events(
     // The group's row counts only the events that the lane has read.
     if read_count != row.waiting {
         let message = format!("{} holds {} events, but {read_count} of them are stored", group, row.waiting);
-        return Err(refused(message, "run `litepost verify`"));
+        return Err(refused(message, hint!("run `litepost verify`")));
     }
     Ok(Some(events))
 }
 
 /// The refusal to requeue an ordering group that exceeds the limits of one transaction.
-pub(super) fn too_large_error(held_group: &BlockedGroupInLane) -> StoreError {
+pub(super) fn too_large_error(destination: &str, held_group: &BlockedGroupInLane) -> StoreError {
     let group = &held_group.line;
     let mebibytes = BYTES_MAX >> 20;
     let message =
         format!("{group} would have to be appended again, and has over {EVENTS_MAX} events or {mebibytes} MiB");
-    refused(message, Remedy::ReplayOutOfOrder.hint())
+    super::out_of_order_only(destination, message)
 }

@@ -313,7 +313,7 @@ fn over_tls_the_certificate_is_checked() {
     run("make");
     let report = desk.drain();
     let DrainOutcome::Unavailable { error } = &report.lanes[0].drained else { panic!("nobody knows it: {report:?}") };
-    assert!(error.contains("certificate verify failed"), "{error}");
+    assert!(error.encode().contains("certificate verify failed"), "{error:?}");
     desk.configure("kafka", "", &connection(&format!(", \"ssl.ca.location\" = {trusted:?}")));
     desk.drain_everything();
     judge(desk.sent(), &run("consume"), Duplicates::Never).unwrap();
@@ -351,7 +351,10 @@ impl Door<'_> {
             let DrainOutcome::Unavailable { error } = &report.lanes[0].drained else {
                 panic!("nobody asked: {report:?}")
             };
-            assert!(error.contains("SASL authentication error") && !error.contains(password), "{error}");
+            assert!(
+                error.encode().contains("SASL authentication error") && !error.encode().contains(password),
+                "{error:?}"
+            );
             assert_eq!((desk.dead(), desk.delivered()), (0, 0));
         }
         desk.configure("kafka", "", &self.connection("relay", "right-s3cret"));

@@ -176,7 +176,7 @@ fn over_tls_the_certificate_is_checked() {
     crate::brokers::probe::assert_login_is_refused(&desk);
     let report = desk.drain();
     let DrainOutcome::Unavailable { error } = &report.lanes[0].drained else { panic!("{report:?}") };
-    assert!(error.to_lowercase().contains("auth") && !error.contains(WRONG_PASSWORD), "{error}");
+    assert!(error.encode().to_lowercase().contains("auth") && !error.encode().contains(WRONG_PASSWORD), "{error:?}");
     desk.configure("mqtt", "", &format!("{{ {connection}, tls_root_cert = \"{cert}\" }}"));
     desk.drain_everything();
     assert_eq!(desk.delivered(), 20);

@@ -193,7 +193,7 @@ fn tokens_nkeys_and_certificates() {
     let token = "authorization { token: \"t0ken\" }";
     assert_eq!(deliver_with(token, "nats", "token = \"t0ken\""), DrainOutcome::Everything);
     let DrainOutcome::Unavailable { error } = deliver_with(token, "nats", "token = \"wrong-t0ken\"") else { panic!() };
-    assert!(error.contains("authorization violation") && !error.contains("wrong-t0ken"), "{error}");
+    assert!(error.encode().contains("authorization violation") && !error.encode().contains("wrong-t0ken"), "{error:?}");
 
     let nkey = "authorization { users: [ { nkey: UDXU4RCSJNZOIQHZNWXHXORDPRTGNJAHAHFRGZNEEJCPQTT2M7NLCNF4 } ] }";
     let seed = "nkey_secret = \"SUACSSL3UAHUDXKFSNVUZRF5UHPMWZ6BFDTJ7M6USDXIEDNPPQYYYCU3VY\"";
@@ -214,7 +214,10 @@ fn tokens_nkeys_and_certificates() {
     };
     assert_eq!(trusted("s3cret-in-tls"), DrainOutcome::Everything);
     let DrainOutcome::Unavailable { error } = trusted(WRONG_PASSWORD) else { panic!() };
-    assert!(error.contains("authorization violation") && !error.contains(WRONG_PASSWORD), "{error}");
+    assert!(
+        error.encode().contains("authorization violation") && !error.encode().contains(WRONG_PASSWORD),
+        "{error:?}"
+    );
 }
 
 #[test]
@@ -223,7 +226,7 @@ fn a_user_without_the_permission_is_told_and_costs_no_event_an_attempt() {
         "authorization { users: [ { user: u, password: p, permissions: { publish: [\"$JS.>\", \"_INBOX.>\"] } } ] }";
     let drained = deliver_with(lines, "nats", "user = \"u\", password = \"p\"");
     let DrainOutcome::Unavailable { error } = drained else { panic!("{drained:?}") };
-    assert!(error.to_lowercase().contains("permissions violation"), "{error}");
+    assert!(error.encode().to_lowercase().contains("permissions violation"), "{error:?}");
 }
 
 #[test]

@@ -19,7 +19,7 @@ fn desk(url: &str, keys: &str) -> Desk {
 
 fn outage(desk: &Desk) -> String {
     match desk.drain().lanes.swap_remove(0).drained {
-        DrainOutcome::Unavailable { error } => error,
+        DrainOutcome::Unavailable { error } => error.encode(),
         other => panic!("{other:?}"),
     }
 }

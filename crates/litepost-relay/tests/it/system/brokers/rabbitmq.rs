@@ -264,7 +264,7 @@ fn over_tls_the_certificate_is_checked() {
     crate::brokers::probe::assert_login_is_refused(&desk);
     let report = desk.drain();
     let DrainOutcome::Unavailable { error } = &report.lanes[0].drained else { panic!("{report:?}") };
-    assert!(error.contains("ACCESS_REFUSED") && !error.contains(WRONG_PASSWORD), "{error}");
+    assert!(error.encode().contains("ACCESS_REFUSED") && !error.encode().contains(WRONG_PASSWORD), "{error:?}");
     desk.configure("rabbitmq", "", &connection(&format!(", tls_root_cert = \"{cert}\"")));
     desk.drain_everything();
     judge(desk.sent(), &consume(&server, "there"), Duplicates::Never).unwrap();

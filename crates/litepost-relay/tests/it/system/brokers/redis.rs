@@ -2,6 +2,7 @@
 
 use litepost::NewEvent;
 use litepost::SqliteStore;
+use litepost_core::HintScope;
 use litepost_relay::relay::DrainOutcome;
 use litepost_store::operations::{AuditAttribution, Operator};
 use litepost_testkit::conformance::{
@@ -30,7 +31,7 @@ impl RedisHarness {
 /// Whether `litepost where` reports the event at `seq` as possibly lost.
 pub(crate) fn is_possibly_lost(desk: &Desk, seq: usize) -> bool {
     let found = SqliteStore::read_through(desk.outbox(), |snapshot| {
-        litepost_store::locate::locate(snapshot, &desk.sent()[seq - 1].id, &[], |_, _| {})
+        litepost_store::locate::locate(snapshot, &desk.sent()[seq - 1].id, &[], &HintScope::default(), |_, _| {})
     })
     .unwrap();
     found.destinations[0].state == litepost_store::locate::DeliveryState::PossiblyLost
@@ -182,7 +183,10 @@ fn a_loss_is_noticed_by_a_relay_that_starts_after_it_and_as_often_as_it_looks() 
         for _ in 0..2 {
             let report = desk.drain();
             let DrainOutcome::Unavailable { error } = &report.lanes[0].drained else { panic!("{report:?}") };
-            assert!(error.contains("up to position 50, but now records") && error.contains("on_loss"), "{error}");
+            assert!(
+                error.encode().contains("up to position 50, but now records") && error.encode().contains("on_loss"),
+                "{error:?}"
+            );
             assert_eq!(desk.delivered(), 50);
         }
         let connection = harness.connection(harness.port(), Target::Ready).replace(" }", ", on_loss = \"continue\" }");
@@ -229,7 +233,7 @@ fn a_loss_is_noticed_when_the_number_of_lanes_changes_with_it() {
         for _ in 0..2 {
             let report = desk.drain();
             let DrainOutcome::Unavailable { error } = &report.lanes[0].drained else { panic!("{report:?}") };
-            assert!(error.contains("up to position 50, but now records"), "{error}");
+            assert!(error.encode().contains("up to position 50, but now records"), "{error:?}");
             assert_eq!(desk.delivered(), 50);
         }
         desk.configure("redis", "lanes = 2", &connection.replace(" }", ", on_loss = \"continue\" }"));
@@ -306,7 +310,7 @@ fn a_restored_outbox_is_recognised() {
     older.write(NewEvent::new("orders", "1").header("x", "y"), Some("k"), b"1");
     let report = older.drain();
     let DrainOutcome::Unavailable { error } = &report.lanes[0].drained else { panic!("{report:?}") };
-    assert!(error.contains("restored from a backup or copied"), "{error}");
+    assert!(error.encode().contains("restored from a backup or copied"), "{error:?}");
     assert_eq!(older.delivered(), 0);
 }
 
@@ -325,7 +329,7 @@ fn tls_with_a_certificate_that_is_trusted_and_with_none() {
     assert_eq!(deliver(Redis::PASSWORD, &trusted), DrainOutcome::Everything);
     assert!(matches!(deliver(Redis::PASSWORD, ""), DrainOutcome::Unavailable { .. }), "nobody trusts it");
     let DrainOutcome::Unavailable { error } = deliver(WRONG_PASSWORD, &trusted) else { panic!("another password") };
-    assert!(error.to_lowercase().contains("auth") && !error.contains(WRONG_PASSWORD), "{error}");
+    assert!(error.encode().to_lowercase().contains("auth") && !error.encode().contains(WRONG_PASSWORD), "{error:?}");
 }
 
 /// Any text is a key of Redis, and each event's is its own; only the keys that hold positions are out of reach.

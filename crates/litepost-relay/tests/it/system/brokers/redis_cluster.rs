@@ -118,7 +118,7 @@ fn a_node_that_fails_between_the_two_steps_repeats_nothing_and_lost_entries_are_
     }
     desk.write_many(6, 6);
     let report = desk.drain();
-    let noticed = |drained: &DrainOutcome| matches!(drained, DrainOutcome::Unavailable { error } if error.contains("has lost data"));
+    let noticed = |drained: &DrainOutcome| matches!(drained, DrainOutcome::Unavailable { error } if error.encode().contains("has lost data"));
     assert!(report.lanes.iter().any(|lane| noticed(&lane.drained)), "{report:?}");
     desk.configure("redis", "lanes = 2", &connection(&cluster, ", on_loss = \"continue\""));
     desk.drain_everything();

@@ -3,7 +3,7 @@
 //! Invariant: an existing table is never altered. One that does not fit makes the destination unavailable, which costs
 //! no event an attempt.
 
-use litepost_core::{BindValue, Unavailable, UnavailableKind};
+use litepost_core::{BindValue, Unavailable, UnavailableKind, hint};
 use litepost_sql::SqlFault;
 use litepost_sql::dialect::Dialect;
 use litepost_sql::ledger::{integer, text};
@@ -126,7 +126,7 @@ impl EventsTable {
 
         match self.find_obstacle(&existing_columns) {
             Some(InspectionFinding { message, hint, .. }) => {
-                Err(Unavailable::new(UnavailableKind::Denied, format!("{message}; {hint}")))
+                Err(Unavailable::new(UnavailableKind::Denied, message).with_hint(hint!("; {hint}")))
             }
             None => Ok(()),
         }
