@@ -15,6 +15,21 @@ pub(crate) const SQLITE_ONLY: &str =
 /// Words that stand for a database in hints. A copied hint must not create a file with such a name.
 const PLACEHOLDERS: [&str; 3] = ["FILE", "URL", "FILE_OR_URL"];
 
+/// Why the value of an option is refused.
+#[derive(Debug, PartialEq, thiserror::Error)]
+pub(crate) enum ValueError {
+    /// It lacks the form that this describes.
+    #[error("expected {0}")]
+    Expected(&'static str),
+    #[error("expected FIELD=COLUMN, where FIELD is one of {}", .0.join(", "))]
+    UnknownField(Vec<String>),
+    #[error("it has no unit; write {0}d for days, or {0}s for seconds")]
+    NoUnit(f64),
+    /// The message of a parser that the configuration uses too.
+    #[error("{0}")]
+    Shared(String),
+}
+
 /// Which outbox files a command is about.
 #[derive(Clone, Debug, Default, Args)]
 pub(crate) struct OutboxArgs {
@@ -30,13 +45,12 @@ pub(crate) struct OutboxArgs {
 }
 
 /// A number as Python's `int` reads it, for sqloutbox's flags: one that no row can have is none of the parser's business.
-pub(crate) fn number(text: &str) -> Result<i64, String> {
+pub(crate) fn number(text: &str) -> Result<i64, std::num::ParseIntError> {
     let digits = text.trim().replace('_', "");
     let is_number = digits.strip_prefix(['-', '+']).unwrap_or(&digits).bytes().all(|byte| byte.is_ascii_digit());
     match digits.parse::<i64>() {
-        Ok(number) => Ok(number),
         Err(_) if is_number && digits.len() > 1 => Ok(if digits.starts_with('-') { i64::MIN } else { i64::MAX }),
-        Err(error) => Err(error.to_string()),
+        result => result,
     }
 }
 
@@ -60,7 +74,7 @@ impl TypedValueParser for DatabaseNameParser {
             )));
         }
         let path = match value.to_str().filter(|name| !name.is_empty()) {
-            Some(name) => database_path(name).map_err(invalid)?.into(),
+            Some(name) => database_path(name).map_err(|why| invalid(why.to_string()))?.into(),
             None => PathBufValueParser::new().parse_ref(command, arg, value)?,
         };
         if PLACEHOLDERS.iter().any(|word| value == *word) && !path.exists() {

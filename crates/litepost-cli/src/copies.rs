@@ -1,19 +1,18 @@
 //! Warns when a command changes an outbox that is a copy, from which nothing may ever be delivered.
 
-use litepost_core::HintScope;
 use litepost_relay::config::OnCopy;
 use litepost_relay::stores::OutboxLocation;
 
 use crate::output::harmless;
-use crate::{places, report};
+use crate::report;
 
 /// Warns that a change to this outbox has no effect on delivery, if it is a copy that no relay will adopt.
-pub(crate) fn warn_if_copy(outbox: &OutboxLocation, scope: &HintScope) {
+pub(crate) fn warn_if_copy(outbox: &OutboxLocation, on_copy: impl FnOnce() -> OnCopy) {
     if !outbox.store().read(|snapshot| Ok(snapshot.is_copy())).unwrap_or(false) {
         return;
     }
 
-    let (consequence, hint) = match places::on_copy_of(outbox, scope) {
+    let (consequence, hint) = match on_copy() {
         OnCopy::Continue => return,
         OnCopy::New => (
             "with on_copy = \"new\" the relay skips the events that it holds by then",

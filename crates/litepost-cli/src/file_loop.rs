@@ -70,6 +70,7 @@ pub(crate) struct FileResults {
     files: Vec<FileResult>,
     has_partial_work: bool,
     hint: &'static str,
+    scope: HintScope,
 }
 
 /// Runs `work` in each of `outboxes`, in their order.
@@ -115,7 +116,12 @@ pub(crate) fn run<'a>(
         },
         error: Some(CommandError::user(file.error.to_string(), file.error.hint())),
     }));
-    FileResults { files, has_partial_work: false, hint: "resolve any error above, then run this command again" }
+    FileResults {
+        files,
+        has_partial_work: false,
+        hint: "resolve any error above, then run this command again",
+        scope: selection.scope.clone(),
+    }
 }
 
 impl FileResults {
@@ -182,11 +188,7 @@ impl FileResults {
     }
 
     /// Prints the command's result with `print`, unless an error says all, and then reports each failure.
-    pub(crate) fn finish(
-        self,
-        print: impl FnOnce(&Self) -> Result<(), CommandError>,
-        scope: &HintScope,
-    ) -> Result<(), CommandError> {
+    pub(crate) fn finish(self, print: impl FnOnce(&Self) -> Result<(), CommandError>) -> Result<(), CommandError> {
         let is_only_failure = self.files.len() == 1 && !self.is_complete() && !self.has_partial_work;
         if is_only_failure || self.is_all_skipped() {
             return self.into_result();
@@ -205,7 +207,7 @@ impl FileResults {
         for file in self.files.into_iter().filter(|file| file.state == FileState::Failed) {
             let Some(error) = file.error else { continue };
             is_unexpected |= error.exit_code() == CommandError::UNEXPECTED;
-            report::failure(&error.about(&file.location), scope);
+            report::failure(&error.about(&file.location), &self.scope);
         }
         let hint = self.hint;
         Err(if is_unexpected { CommandError::unexpected(summary, hint) } else { CommandError::user(summary, hint) })

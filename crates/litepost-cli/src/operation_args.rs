@@ -5,7 +5,6 @@
 use std::time::Duration;
 
 use clap::Args;
-use litepost_core::HintScope;
 use litepost_relay::stores::OutboxLocation;
 use litepost_store::StoreError;
 use litepost_store::dead::DeadFilter;
@@ -84,75 +83,70 @@ impl AuditArgs {
     /// Runs `operation` on one outbox; see [`Operator::run`] for `each`.
     pub(crate) fn run(
         &self,
-        location: &OutboxLocation,
+        outbox: &SelectedOutbox,
         taking: HandoverArgs,
         operation: &Operation,
         each: impl FnMut(OperationOutcome),
-        scope: &HintScope,
     ) -> Result<(), CommandError> {
-        self.run_selected(location, taking, operation, &DeadFilter::default(), each, scope).map(drop)
+        self.run_selected(outbox, taking, operation, &DeadFilter::default(), each).map(drop)
     }
 
     /// The same with [`Operator::run_selected`].
     pub(crate) fn run_selected(
         &self,
-        location: &OutboxLocation,
+        outbox: &SelectedOutbox,
         taking: HandoverArgs,
         operation: &Operation,
         selection: &DeadFilter,
         each: impl FnMut(OperationOutcome),
-        scope: &HintScope,
     ) -> Result<usize, CommandError> {
-        self.prepare(location, taking, operation, scope)?
+        self.prepare(outbox, taking, operation)?
             .run_selected(operation, selection, each)
-            .map_err(|error| failure(error, location))
+            .map_err(|error| failure(error, &outbox.location))
     }
 
     /// As [`AuditArgs::run_selected`], for a replay, which needs the outbox's configured filters.
     pub(crate) fn run_replay(
         &self,
-        SelectedOutbox { location, configured }: &SelectedOutbox,
+        outbox: &SelectedOutbox,
         taking: HandoverArgs,
         operation: &Operation,
         selection: &DeadFilter,
         each: impl FnMut(OperationOutcome),
-        scope: &HintScope,
     ) -> Result<usize, CommandError> {
-        self.prepare(location, taking, operation, scope)?
-            .with_filters(configured.as_ref().map_or_default(crate::commands::locate::routing))
+        self.prepare(outbox, taking, operation)?
+            .with_filters(outbox.configured.as_ref().map_or_default(crate::commands::locate::routing))
             .run_selected(operation, selection, each)
-            .map_err(|error| failure(error, location))
+            .map_err(|error| failure(error, &outbox.location))
     }
 
     /// As [`AuditArgs::run`], for an operation whose refusal means that it has nothing to do in this outbox.
     pub(crate) fn run_or_skip(
         &self,
-        location: &OutboxLocation,
+        outbox: &SelectedOutbox,
         taking: HandoverArgs,
         operation: &Operation,
         each: impl FnMut(OperationOutcome),
-        scope: &HintScope,
     ) -> Result<(), NotDone> {
-        self.prepare(location, taking, operation, scope)?.run(operation, each).map_err(|error| match error {
+        self.prepare(outbox, taking, operation)?.run(operation, each).map_err(|error| match error {
             OperationError::Store(StoreError::Refused { .. }) => NotDone::Skipped(error.into()),
-            _ => NotDone::Failed(failure(error, location)),
+            _ => NotDone::Failed(failure(error, &outbox.location)),
         })
     }
 
     fn prepare(
         &self,
-        location: &OutboxLocation,
+        outbox: &SelectedOutbox,
         taking: HandoverArgs,
         operation: &Operation,
-        scope: &HintScope,
     ) -> Result<Operator, CommandError> {
         if matches!(operation, Operation::Skip { .. } | Operation::FastForward { .. }) {
-            store::sequence_events(location)?;
+            store::sequence_events(&outbox.location)?;
         }
         if !matches!(operation, Operation::Adopt { .. } | Operation::FastForward { .. }) {
-            crate::copies::warn_if_copy(location, scope);
+            outbox.warn_if_copy();
         }
-        self.open(location, taking)
+        self.open(&outbox.location, taking)
     }
 
     /// For operations on sqloutbox's own rows.

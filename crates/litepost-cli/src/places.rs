@@ -63,7 +63,7 @@ impl OutboxArgs {
     pub(crate) fn load(&self, purpose: LoadPurpose, scope: &mut HintScope) -> Result<OutboxSelection, CommandError> {
         let source = self.source(purpose, scope)?;
         scope.has_several_outboxes |= matches!(source, OutboxSource::Folder(_));
-        OutboxSelection::list(source)
+        OutboxSelection::list(source, scope.clone())
     }
 
     /// As [`OutboxArgs::load`], for the commands of sqloutbox that know `--db-dir`: beside a configuration a folder is not looked at,
@@ -89,7 +89,7 @@ impl OutboxArgs {
         scope: &mut HintScope,
     ) -> Result<OutboxSelection, CommandError> {
         let mut selection = self.load(purpose, scope)?;
-        selection.skip_unusable(scope);
+        selection.skip_unusable();
         Ok(selection)
     }
 
@@ -103,6 +103,7 @@ impl OutboxArgs {
         let mut selection = self.load_usable(LoadPurpose::Look, scope)?;
         selection.find_settings(None, doppler_wait);
         selection.settings().into_iter().for_each(|config| hints::add_tables(scope, config));
+        selection.scope = scope.clone();
         Ok(selection)
     }
 
@@ -115,6 +116,7 @@ impl OutboxArgs {
         let mut selection = Self { config: None, ..self.clone() }.load_usable(LoadPurpose::Look, scope)?;
         selection.find_settings(self.config.as_deref(), DopplerWait::Full);
         selection.settings().into_iter().for_each(|config| add_to_scope(config, scope));
+        selection.scope = scope.clone();
         Ok(selection)
     }
 }

@@ -220,21 +220,18 @@ impl FileState {
 
 /// Reads the status of every outbox of `place`.
 #[cfg(feature = "top")]
-pub(crate) fn read_all(place: &OutboxSelection, scope: &HintScope) -> Result<Vec<StatusRow>, CommandError> {
-    let (rows, failures) = read_available(place, scope);
+pub(crate) fn read_all(place: &OutboxSelection) -> Result<Vec<StatusRow>, CommandError> {
+    let (rows, failures) = read_available(place);
     failures.into_iter().next().map_or(Ok(rows), |(_, failure)| Err(failure))
 }
 
 /// The destinations of the outbox files that can be read, and why the others cannot.
-pub(crate) fn read_available(
-    place: &OutboxSelection,
-    scope: &HintScope,
-) -> (Vec<StatusRow>, Vec<(OutboxLocation, CommandError)>) {
+pub(crate) fn read_available(place: &OutboxSelection) -> (Vec<StatusRow>, Vec<(OutboxLocation, CommandError)>) {
     let mut survey = StatusCollector::new(place);
     for outbox in place.each_outbox() {
-        survey.add(&ReadOnlyStore::new(outbox.location.clone()), outbox.configured.as_ref(), scope);
+        survey.add(&ReadOnlyStore::new(outbox.location.clone()), outbox.configured.as_ref(), &place.scope);
     }
-    survey.describe(scope);
+    survey.describe(&place.scope);
     (survey.rows, survey.failures)
 }
 

@@ -45,4 +45,4 @@ pub use replica::{
     UninstallOutcome, claim_outbox, is_fenced, plan_uninstall, progress, remove, stored_max_backlog, stored_options,
     stored_rounding, stored_tables, stored_time_zones, summaries, uninstall,
 };
-pub use time_zones::TimeZones;
+pub use time_zones::{TimeZones, UnknownTimeZone};

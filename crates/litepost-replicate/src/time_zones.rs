@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use jiff::tz::TimeZone;
-use litepost_core::HintScope;
 use serde::{Deserialize, Serialize};
 
 use crate::Error;
@@ -22,8 +21,8 @@ pub struct TimeZones {
 
 impl TimeZones {
     /// Fails unless `name` is a time zone.
-    pub fn check(name: &str) -> Result<(), String> {
-        parse_zone(name).map(drop).map_err(|error| format!("{error}; {}", error.hint().render(&HintScope::default())))
+    pub fn check(name: &str) -> Result<(), UnknownTimeZone> {
+        parse_zone(name).map(drop).map_err(|_| UnknownTimeZone(name.to_owned()))
     }
 
     /// The zone that was chosen for a column.
@@ -59,9 +58,16 @@ fn path_names_column(path: &str, table: &str, column: &str) -> bool {
     column_name_in_path(path, table).is_some_and(|name| name.eq_ignore_ascii_case(column))
 }
 
+const ZONE_HINT: &str = "use a name such as America/Chicago, or UTC";
+
+/// A setting that names no time zone.
+#[derive(Debug, thiserror::Error)]
+#[error("{0:?} is not a time zone; {ZONE_HINT}")]
+pub struct UnknownTimeZone(String);
+
 fn parse_zone(name: &str) -> Result<TimeZone, Error> {
-    TimeZone::get(name).ok().filter(|zone| !zone.is_unknown()).ok_or_else(|| Error::Refused {
-        message: format!("{name:?} is not a time zone"),
-        hint: "use a name such as America/Chicago, or UTC".into(),
-    })
+    TimeZone::get(name)
+        .ok()
+        .filter(|zone| !zone.is_unknown())
+        .ok_or_else(|| Error::Refused { message: format!("{name:?} is not a time zone"), hint: ZONE_HINT.into() })
 }

@@ -9,7 +9,6 @@ use std::path::{Path, PathBuf};
 pub use pattern::{PathPattern, is_pattern, real};
 
 const ACCEPTED_FORMS_HINT: &str = "use a file path, sqlite:///relative.db or sqlite:////absolute.db";
-const IN_MEMORY_ERROR: &str = "an in-memory database (:memory:) cannot be shared between processes; use a file";
 
 /// Whether `name` is a PostgreSQL URL instead of a path.
 #[doc(hidden)]
@@ -44,6 +43,27 @@ pub fn beside(path: &Path, suffix: &str) -> PathBuf {
     name.into()
 }
 
+/// Why a name is not that of a SQLite file. A variant holds at most the URL's scheme, because the rest may be secret.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum DatabaseNameError {
+    /// It names a database in memory.
+    #[error("an in-memory database (:memory:) cannot be shared between processes; use a file")]
+    InMemory,
+    /// It is the URL of a server.
+    #[error("a {0}: URL does not name a SQLite file; {ACCEPTED_FORMS_HINT}")]
+    Scheme(String),
+    /// It has no scheme, but a login.
+    #[error("a connection string does not name a SQLite file; {ACCEPTED_FORMS_HINT}")]
+    ConnectionString,
+    /// It is a SQLite URL with a host.
+    #[error("a {0}: URL cannot have a host or a user; {ACCEPTED_FORMS_HINT}")]
+    Host(String),
+    /// Its path cannot be decoded.
+    #[error("the {0}: URL has an invalid percent escape")]
+    Escape(String),
+}
+
 /// The path that `name` stands for: itself, or that of a `sqlite:`, `sqlite+driver:` or `file:` URL.
 ///
 /// ```
@@ -52,9 +72,9 @@ pub fn beside(path: &Path, suffix: &str) -> PathBuf {
 /// assert_eq!(database_path("sqlite:///shop.db").as_deref(), Ok("shop.db"));
 /// assert!(database_path("postgres://localhost/shop").is_err());
 /// ```
-pub fn database_path(name: &str) -> Result<String, String> {
+pub fn database_path(name: &str) -> Result<String, DatabaseNameError> {
     if name == ":memory:" {
-        return Err(IN_MEMORY_ERROR.into());
+        return Err(DatabaseNameError::InMemory);
     }
 
     // A single letter is a Windows drive. A name without a scheme gets an empty one.
@@ -69,12 +89,10 @@ pub fn database_path(name: &str) -> Result<String, String> {
         // Rails reads three slashes as an absolute path, and SQLAlchemy as a relative one.
         "sqlite3" if !rest.starts_with("//") => path_from_url(&scheme, rest),
         server_scheme @ ("jdbc" | "libsql" | "mysql" | "postgres" | "postgresql") => {
-            Err(unsupported_scheme_error(server_scheme))
+            Err(DatabaseNameError::Scheme(server_scheme.to_owned()))
         }
-        _ if rest.starts_with("//") => Err(unsupported_scheme_error(&scheme)),
-        _ if name.contains("://") || has_password(name) => {
-            Err(format!("a connection string does not name a SQLite file; {ACCEPTED_FORMS_HINT}"))
-        }
+        _ if rest.starts_with("//") => Err(DatabaseNameError::Scheme(scheme)),
+        _ if name.contains("://") || has_password(name) => Err(DatabaseNameError::ConnectionString),
         _ => Ok(name.to_owned()),
     }
 }
@@ -92,12 +110,8 @@ fn has_password(name: &str) -> bool {
     lowercase.contains("password=") || !is_file && (has_login || lowercase.contains("pwd="))
 }
 
-fn unsupported_scheme_error(scheme: &str) -> String {
-    format!("a {scheme}: URL does not name a SQLite file; {ACCEPTED_FORMS_HINT}")
-}
-
 /// The file that a SQLite URL names. Fails for a URL with a host, and for an in-memory database.
-fn path_from_url(scheme: &str, after_scheme: &str) -> Result<String, String> {
+fn path_from_url(scheme: &str, after_scheme: &str) -> Result<String, DatabaseNameError> {
     let (location, query) = after_scheme.split_once('?').unwrap_or((after_scheme, ""));
     let path = match location.strip_prefix("//") {
         None => Some(location),
@@ -108,14 +122,14 @@ fn path_from_url(scheme: &str, after_scheme: &str) -> Result<String, String> {
         // The third slash ends the empty host, so an absolute path needs a fourth.
         Some(host_and_path) => host_and_path.strip_prefix('/'),
     };
-    let path = path.ok_or_else(|| format!("a {scheme}: URL cannot have a host or a user; {ACCEPTED_FORMS_HINT}"))?;
+    let path = path.ok_or_else(|| DatabaseNameError::Host(scheme.to_owned()))?;
 
     let is_in_memory = path.is_empty() || query.split('&').any(|option| matches!(option, "mode=memory" | "vfs=memdb"));
     if is_in_memory {
-        return Err(IN_MEMORY_ERROR.into());
+        return Err(DatabaseNameError::InMemory);
     }
 
-    let path = percent_decode(path).ok_or_else(|| format!("the {scheme}: URL has an invalid percent escape"))?;
+    let path = percent_decode(path).ok_or_else(|| DatabaseNameError::Escape(scheme.to_owned()))?;
     // On Windows, a slash comes before the drive letter.
     let path_from_drive = path.strip_prefix('/').filter(|rest| cfg!(windows) && rest.get(1..2) == Some(":"));
     // SQLAlchemy allows `sqlite:///file:shop.db?uri=true`.
@@ -169,7 +183,7 @@ mod tests {
             "Server=db;Pwd=hunter2",
             "file:a%00b",
         ] {
-            assert!(!database_path(name).unwrap_err().contains("hunter2"), "{name}");
+            assert!(!database_path(name).unwrap_err().to_string().contains("hunter2"), "{name}");
         }
     }
 }

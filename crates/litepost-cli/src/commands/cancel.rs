@@ -72,15 +72,9 @@ pub(crate) fn run(command: &CancelCommand, scope: &mut HintScope) -> Result<(), 
     let mut lines = ProgressLines::default();
     let results = file_loop::run(&selection, &outboxes, |outbox| {
         let mut is_cancelled = false;
-        audit.run(
-            &outbox.location,
-            HandoverArgs::NONE,
-            &operation,
-            |outcome| {
-                is_cancelled = matches!(outcome, OperationOutcome::Cancelled(true));
-            },
-            scope,
-        )?;
+        audit.run(outbox, HandoverArgs::NONE, &operation, |outcome| {
+            is_cancelled = matches!(outcome, OperationOutcome::Cancelled(true));
+        })?;
 
         let database = outbox.location.to_string();
         if is_cancelled && !command.json {
@@ -92,18 +86,15 @@ pub(crate) fn run(command: &CancelCommand, scope: &mut HintScope) -> Result<(), 
     });
 
     let is_cancelled = !changed_databases.is_empty();
-    results.finish(
-        |results| {
-            if !command.json {
-                return lines.finish();
-            }
-            let dry_run = audit.dry_run;
-            let report =
-                serde_json::json!({ "dry_run": dry_run, "cancelled": is_cancelled, "databases": changed_databases });
-            output::json(&results.add_to(report))
-        },
-        scope,
-    )?;
+    results.finish(|results| {
+        if !command.json {
+            return lines.finish();
+        }
+        let dry_run = audit.dry_run;
+        let report =
+            serde_json::json!({ "dry_run": dry_run, "cancelled": is_cancelled, "databases": changed_databases });
+        output::json(&results.add_to(report))
+    })?;
 
     match (is_cancelled, command.json) {
         (true, _) => Ok(()),

@@ -244,8 +244,7 @@ fn outboxes(config: &Config, connects: bool) -> (Vec<OutboxRow>, Vec<ConfigProbl
                 let (database, state) = (file.location.to_string(), "not checked without --connect".into());
                 return OutboxRow { app: file.app, database, state, journal_mode: None };
             }
-            let (state, journal_mode) =
-                inspect_outbox(&file, obstacles::on_copy_setting(config, &file), &key, &mut problems);
+            let (state, journal_mode) = inspect_outbox(&file, file.on_copy, &key, &mut problems);
             too_many_dead(&file, &mut problems);
             OutboxRow { app: file.app, database: file.location.to_string(), state, journal_mode }
         })

@@ -19,6 +19,7 @@ use crate::args::OutboxArgs;
 use crate::failure::CommandError;
 use crate::operation_args::{AuditArgs, HandoverArgs};
 use crate::output::{BufferedStdout, harmless};
+use crate::places::OutboxSelection;
 use crate::store;
 
 const EXAMPLES: &str = "\
@@ -71,7 +72,9 @@ struct NumberedDeadLetter {
 /// Looks or replays.
 pub(crate) fn run(command: &DeadLetterCommand, scope: &mut HintScope) -> Result<(), CommandError> {
     let mut out = BufferedStdout::new();
-    let files = files(&command.place, scope)?;
+    let selection = command.place.load_usable(LoadPurpose::Look, scope)?;
+    // The file of a `db_dir` is made by its first event.
+    let files: Vec<_> = selection.files().into_iter().filter(OutboxLocation::exists).collect();
     if files.is_empty() {
         out.line("no .db files found - nothing to inspect")?;
         return out.flush();
@@ -101,17 +104,10 @@ pub(crate) fn run(command: &DeadLetterCommand, scope: &mut HintScope) -> Result<
         ));
     }
     match command.action {
-        DeadLetterSubcommand::Replay => replay(command, &mut out, &found, scope)?,
+        DeadLetterSubcommand::Replay => replay(command, &mut out, &found, &selection)?,
         _ => found.iter().try_for_each(|letter| show(&mut out, letter))?,
     }
     out.flush()
-}
-
-/// The outbox files that are there: one of a db_dir is made by its first event.
-fn files(place: &OutboxArgs, scope: &mut HintScope) -> Result<Vec<OutboxLocation>, CommandError> {
-    let mut files = place.load_usable(LoadPurpose::Look, scope)?.files();
-    files.retain(OutboxLocation::exists);
-    Ok(files)
 }
 
 /// The letters that wait for somebody, by table and number: those with the number `seq`, or else all, without their bodies.
@@ -267,7 +263,7 @@ fn replay(
     command: &DeadLetterCommand,
     out: &mut BufferedStdout,
     letters: &[NumberedDeadLetter],
-    scope: &HintScope,
+    selection: &OutboxSelection,
 ) -> Result<(), CommandError> {
     let mut refusals = Refusals::default();
     for NumberedDeadLetter { location, taken, told, .. } in letters {
@@ -294,18 +290,13 @@ fn replay(
         };
         let filter = DeadFilter { ids: vec![*id], ..DeadFilter::default() };
         let letters = DeadLetters { filter, same_error_as: None, all: false };
+        let outbox = selection.each_outbox().iter().find(|outbox| outbox.location == *location).expect("it was listed");
         let mut replayed = Vec::new();
         let operation = Operation::Replay { letters, interval: None, out_of_order: false };
-        command.hands.run(
-            location,
-            HandoverArgs::NONE,
-            &operation,
-            |outcome| match outcome {
-                OperationOutcome::Refused(refused) => refusals.add(location, refused),
-                outcome => replayed.extend_from_slice(outcome.replays()),
-            },
-            scope,
-        )?;
+        command.hands.run(outbox, HandoverArgs::NONE, &operation, |outcome| match outcome {
+            OperationOutcome::Refused(refused) => refusals.add(location, refused),
+            outcome => replayed.extend_from_slice(outcome.replays()),
+        })?;
         for done in replayed {
             out.line(format_args!(
                 "{} namespace='{}' seq={} → new seq={} to {}",
@@ -318,5 +309,5 @@ fn replay(
         }
     }
     out.flush()?;
-    refusals.into_result(/* selection */ &[], scope)
+    refusals.into_result(/* selection */ &[], &selection.scope)
 }

@@ -141,7 +141,7 @@ pub(crate) fn run(command: &DoctorCommand, scope: &mut HintScope) -> Result<(), 
             chart.add("import", CheckLevel::Error, table.describe_problem(), table.hint());
         }
     }
-    destinations(&mut chart, &place, scope);
+    destinations(&mut chart, &place);
     let there: Vec<_> =
         files.iter().filter_map(OutboxLocation::file).filter(|path| path.exists()).map(Path::to_path_buf).collect();
     for (path, held, engines) in engines::several(&there) {
@@ -231,10 +231,10 @@ fn examine(chart: &mut DoctorReport, location: &OutboxLocation) {
 }
 
 /// Reports the problems of each destination. An outbox that cannot be read has been reported already.
-fn destinations(chart: &mut DoctorReport, place: &OutboxSelection, scope: &HintScope) {
-    let (mut rows, _) = status_rows::read_available(place, scope);
+fn destinations(chart: &mut DoctorReport, place: &OutboxSelection) {
+    let (mut rows, _) = status_rows::read_available(place);
     // Without the details of a hold, its finding still stands.
-    status_rows::find_holds(&mut rows, scope).ok();
+    status_rows::find_holds(&mut rows, &place.scope).ok();
     for row in rows {
         chart.about = row.full_name();
         // Without a condition, its outbox cannot be read or has no cursor, which is reported for the outbox.

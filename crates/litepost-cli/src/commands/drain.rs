@@ -95,7 +95,7 @@ pub(crate) fn run(command: &DrainCommand, scope: &mut HintScope) -> Result<(), C
         && unopened.is_empty()
         && files.iter().all(|(_, backlog)| backlog.is_done());
     if done && !command.no_loss_check {
-        loss::require_none(command, &selection, &outboxes, || command.timeout.saturating_sub(began.elapsed()), scope)?;
+        loss::require_none(command, &selection, &outboxes, || command.timeout.saturating_sub(began.elapsed()))?;
     }
 
     let print = |paused| print_backlogs(command, &files, &unreadable, &unopened, done, paused, scope);
@@ -106,9 +106,8 @@ pub(crate) fn run(command: &DrainCommand, scope: &mut HintScope) -> Result<(), C
             &OperationScope::Destination,
             &command.hands,
             command.taking,
-            scope,
         )?;
-        results.finish(|results| print(results.is_complete()), scope)?;
+        results.finish(|results| print(results.is_complete()))?;
     } else if command.json || stop.is_none() {
         print(false)?;
     }

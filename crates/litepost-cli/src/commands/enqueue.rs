@@ -14,7 +14,7 @@ use opentelemetry::KeyValue;
 use opentelemetry::trace::SpanKind;
 
 use self::producer::{EnqueueOutcome, Producer};
-use crate::args::OutboxArgs;
+use crate::args::{OutboxArgs, ValueError};
 use crate::events::InputVersion;
 use crate::failure::CommandError;
 use crate::output;
@@ -121,10 +121,10 @@ pub(crate) struct EnqueueCommand {
     json: bool,
 }
 
-fn header(text: &str) -> Result<(String, String), String> {
+fn header(text: &str) -> Result<(String, String), ValueError> {
     match text.split_once('=') {
         Some((name, value)) if !name.is_empty() => Ok((name.to_owned(), value.to_owned())),
-        _ => Err("expected NAME=VALUE".into()),
+        _ => Err(ValueError::Expected("NAME=VALUE")),
     }
 }
 

@@ -78,31 +78,22 @@ pub(crate) fn run(command: &ForgetCommand, scope: &mut HintScope) -> Result<(), 
         if !outbox.is_table() {
             check(outbox)?;
         }
-        Ok(forget(
-            command,
-            outbox,
-            |gone| {
-                if !command.json {
-                    lines
-                        .print(describe(command, &gone) + &output::outbox_suffix(&outbox.location, outboxes.len() > 1));
-                }
-                done.push(gone);
-            },
-            scope,
-        )?)
+        Ok(forget(command, outbox, |gone| {
+            if !command.json {
+                lines.print(describe(command, &gone) + &output::outbox_suffix(&outbox.location, outboxes.len() > 1));
+            }
+            done.push(gone);
+        })?)
     });
 
-    results.with_partial_work(!done.is_empty()).finish(
-        |results| {
-            if command.json {
-                return output::json(
-                    &results.add_to(serde_json::json!({ "dry_run": command.hands.dry_run, "forgotten": done })),
-                );
-            }
-            lines.finish()
-        },
-        scope,
-    )
+    results.with_partial_work(!done.is_empty()).finish(|results| {
+        if command.json {
+            return output::json(
+                &results.add_to(serde_json::json!({ "dry_run": command.hands.dry_run, "forgotten": done })),
+            );
+        }
+        lines.finish()
+    })
 }
 
 /// The files that the destination no longer takes. If it takes all that a flag selects, it is reset in those.
@@ -137,24 +128,17 @@ fn files_to_forget<'a>(
 
 fn forget(
     command: &ForgetCommand,
-    SelectedOutbox { location, .. }: &SelectedOutbox,
+    outbox: &SelectedOutbox,
     mut on_forgotten: impl FnMut(ForgetReport),
-    scope: &HintScope,
 ) -> Result<(), CommandError> {
-    let name = &command.destination;
+    let (name, location) = (&command.destination, &outbox.location);
     // In PostgreSQL, only events with a position are counted as pending.
     store::try_sequence_events(location);
-    command.hands.run(
-        location,
-        command.taking,
-        &Operation::Forget { destination: name.clone() },
-        |outcome| {
-            if let OperationOutcome::Forgotten(forgotten) = outcome {
-                on_forgotten(forgotten);
-            }
-        },
-        scope,
-    )?;
+    command.hands.run(outbox, command.taking, &Operation::Forget { destination: name.clone() }, |outcome| {
+        if let OperationOutcome::Forgotten(forgotten) = outcome {
+            on_forgotten(forgotten);
+        }
+    })?;
 
     let Some(path) = location.file() else { return Ok(()) };
     let is_replica = is_replica(location, name)?;

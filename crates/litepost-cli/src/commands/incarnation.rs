@@ -110,21 +110,21 @@ pub(crate) fn adopt(AdoptCommand { place, how }: &AdoptCommand, scope: &mut Hint
     let commands = Hint::join(patterns.filter(|_| !how.in_place).map(command), " and ");
     let hint =
         if commands.is_empty() { NAME_ONE.into() } else { hint!("{NAME_ONE}, or adopt every copy with {commands}") };
-    run(&only(&place, hint, scope)?, how, &Operation::Adopt { in_place: how.in_place }, scope)
+    run(&only(&place, hint)?, how, &Operation::Adopt { in_place: how.in_place })
 }
 
 /// Fast-forwards.
 pub(crate) fn fast_forward(command: &FastForwardCommand, scope: &mut HintScope) -> Result<(), CommandError> {
-    let files = [only(&command.place.load(LoadPurpose::Look, scope)?, NAME_ONE, scope)?];
+    let files = [only(&command.place.load(LoadPurpose::Look, scope)?, NAME_ONE)?];
     crate::event_name::refuse_ambiguous_numbers(command.to.as_slice(), &files, crate::event_name::PREFIXES)?;
     let to = command.to.as_deref().map(|name| crate::event_name::resolve_event(name, &files, None)).transpose()?;
     let (destination, to) = (command.destination.clone(), to.map(|(_, seq)| seq));
-    run(&files[0], &command.how, &Operation::FastForward { destination, to, in_place: command.how.in_place }, scope)
+    run(&files[0], &command.how, &Operation::FastForward { destination, to, in_place: command.how.in_place })
 }
 
 /// The only outbox of `place`. Among several, only the operator knows which one was restored.
-fn only(place: &OutboxSelection, hint: impl Into<Hint>, scope: &HintScope) -> Result<OutboxLocation, CommandError> {
-    place.warn_of_unreadable(scope);
+fn only(place: &OutboxSelection, hint: impl Into<Hint>) -> Result<OutboxLocation, CommandError> {
+    place.warn_of_unreadable();
     let mut files = place.files();
     let subject = if place.config().is_some() { "the configuration names" } else { "the directory has" };
     match files.pop() {
@@ -134,13 +134,8 @@ fn only(place: &OutboxSelection, hint: impl Into<Hint>, scope: &HintScope) -> Re
     }
 }
 
-fn run(
-    location: &OutboxLocation,
-    how: &EpochChangeArgs,
-    operation: &Operation,
-    scope: &HintScope,
-) -> Result<(), CommandError> {
-    match how.apply(location, operation, scope)? {
+fn run(location: &OutboxLocation, how: &EpochChangeArgs, operation: &Operation) -> Result<(), CommandError> {
+    match how.apply(location, operation)? {
         Some(done) if how.json => output::json(&done),
         Some(done) => done.print(),
         None => Ok(()),
@@ -152,11 +147,10 @@ impl EpochChangeArgs {
         &self,
         location: &OutboxLocation,
         operation: &Operation,
-        scope: &HintScope,
     ) -> Result<Option<EpochChangeOutput>, CommandError> {
         let (mut done, dry_run) = (None, self.hands.dry_run);
         self.hands.run(
-            location,
+            &crate::places::SelectedOutbox { location: location.clone(), configured: None },
             self.taking,
             operation,
             |outcome| {
@@ -167,7 +161,6 @@ impl EpochChangeArgs {
                 };
                 done = Some(EpochChangeOutput { database: location.to_string(), dry_run, verb, what });
             },
-            scope,
         )?;
         Ok(done)
     }

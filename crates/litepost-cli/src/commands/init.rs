@@ -140,7 +140,7 @@ pub(crate) fn run(command: &InitCommand) -> Result<(), CommandError> {
         out.line(format_args!("the handler needs litepost's {registry} package; see docs/start/install.md"))?;
     }
     out.line("\nNext:")?;
-    let place = |name: &str| quoted(&command.folder.join(name).display().to_string());
+    let place = |name: &str| litepost_core::quoted(&command.folder.join(name).display().to_string());
     let is_working_directory = litepost::location::real(&command.folder) == litepost::location::real(Path::new("."));
     let config_flag =
         if is_working_directory { String::new() } else { format!(" --config {}", place("litepost.toml")) };

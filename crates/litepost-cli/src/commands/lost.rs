@@ -41,7 +41,6 @@ pub(super) fn check_for_loss(
     selection: &OutboxSelection,
     selected: &SelectedOutbox,
     destination_name: &str,
-    scope: &HintScope,
 ) -> Result<LossCheckOutcome, CommandError> {
     // A configuration that has failed to load would only be loaded again, for an error that is not shown here.
     let route = selection.settings().and_then(|_| selection.connect_route(selected, destination_name).ok().flatten());
@@ -55,7 +54,7 @@ pub(super) fn check_for_loss(
             RecheckOutcome::Intact => LossCheckOutcome::Intact,
             RecheckOutcome::Unknown | RecheckOutcome::Failed(..) => LossCheckOutcome::Unknown,
             RecheckOutcome::Lost(_, LaneError { cause, stop: Some(stop), .. }) => {
-                let message = hint!("{name}: {cause}").render(scope);
+                let message = hint!("{name}: {cause}").render(&selection.scope);
                 LossCheckOutcome::Lost(CommandError::user(harmless(&message), stop.remedy))
             }
             // The configuration lets delivery continue.

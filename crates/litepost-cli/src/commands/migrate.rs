@@ -19,7 +19,7 @@ use litepost_relay::stores::OutboxLocation;
 use litepost_replicate::changes::{self, CaptureDeclaration, CaptureReport};
 use serde::Serialize;
 
-use crate::args::OutboxArgs;
+use crate::args::{OutboxArgs, ValueError};
 use crate::failure::CommandError;
 use crate::output::{self, BufferedStdout};
 use crate::report;
@@ -68,11 +68,11 @@ pub(crate) struct MigrateCommand {
 #[derive(Clone, Copy, Debug)]
 struct PendingLimit(Option<i64>);
 
-fn limit(text: &str) -> Result<PendingLimit, String> {
+fn limit(text: &str) -> Result<PendingLimit, ValueError> {
     match text.parse::<i64>() {
         _ if text == "never" => Ok(PendingLimit(None)),
         Ok(number) if number >= 1 => Ok(PendingLimit(Some(number))),
-        _ => Err("expected a positive integer or \"never\"".into()),
+        _ => Err(ValueError::Expected("a positive integer or \"never\"")),
     }
 }
 
@@ -142,7 +142,9 @@ pub(crate) fn run(command: &MigrateCommand, scope: &mut HintScope) -> Result<(),
         .map_err(|failure| failure.about(&location))
         {
             Ok(done) => {
-                crate::copies::warn_if_copy(&location, scope);
+                crate::copies::warn_if_copy(&location, || {
+                    crate::places::on_copy_of(&location, command.place.config.as_deref())
+                });
                 all.push(done);
             }
             Err(failure) if place.database().is_some() => return Err(failure),

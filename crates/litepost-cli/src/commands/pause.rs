@@ -75,27 +75,20 @@ struct PauseArgs {
 pub(crate) fn pause(PauseCommand { flow: command }: &PauseCommand, scope: &mut HintScope) -> Result<(), CommandError> {
     let selection = command.place.load_with_settings(DopplerWait::Brief, scope)?;
     let (results, new) =
-        pause_everywhere(&selection, &command.destination, &command.of.scope(), &command.hands, command.taking, scope)?;
+        pause_everywhere(&selection, &command.destination, &command.of.scope(), &command.hands, command.taking)?;
 
-    results.finish(
-        |results| {
-            if command.json {
-                let answer = json!({ "dry_run": command.hands.dry_run, "paused": results.is_complete(), "new": new });
-                return output::json(&results.add_to(answer));
-            }
-            let what = command.of.words(&command.destination);
-            if new || !results.is_complete() {
-                output::line(format_args!(
-                    "{} {what}{}",
-                    command.hands.would("paused", "would pause"),
-                    results.extent()
-                ))
-            } else {
-                output::line(format_args!("{what} was already paused{}", results.extent()))
-            }
-        },
-        scope,
-    )
+    results.finish(|results| {
+        if command.json {
+            let answer = json!({ "dry_run": command.hands.dry_run, "paused": results.is_complete(), "new": new });
+            return output::json(&results.add_to(answer));
+        }
+        let what = command.of.words(&command.destination);
+        if new || !results.is_complete() {
+            output::line(format_args!("{} {what}{}", command.hands.would("paused", "would pause"), results.extent()))
+        } else {
+            output::line(format_args!("{what} was already paused{}", results.extent()))
+        }
+    })
 }
 
 /// Pauses in every outbox file of the destination; whether anything was not paused before.
@@ -105,7 +98,6 @@ pub(crate) fn pause_everywhere(
     scope: &OperationScope,
     hands: &AuditArgs,
     taking: HandoverArgs,
-    hint_scope: &HintScope,
 ) -> Result<(FileResults, bool), CommandError> {
     let pause = |extent| Operation::Pause { destination: destination.into(), scope: scope.clone(), extent };
     selection.check_operation(&pause(PauseExtent::OneFile))?;
@@ -118,7 +110,7 @@ pub(crate) fn pause_everywhere(
     let mut new = false;
     let results = run_in_all_files(selection, destination, &outboxes, |outbox| {
         let record = |outcome| new |= matches!(outcome, OperationOutcome::Paused(true));
-        Ok(hands.run(&outbox.location, taking, &pause(extent_for(selection, outbox)), record, hint_scope)?)
+        Ok(hands.run(outbox, taking, &pause(extent_for(selection, outbox)), record)?)
     });
     Ok((results.failing_unreadable(), new))
 }
@@ -172,33 +164,23 @@ pub(crate) fn resume(
     scope: &mut HintScope,
 ) -> Result<(), CommandError> {
     let selection = command.place.load_with_settings(DopplerWait::Brief, scope)?;
-    refuse_shared_hold(command, *files, &selection, scope)?;
+    refuse_shared_hold(command, *files, &selection)?;
 
-    let (results, lines) = resume_everywhere(
-        &selection,
-        &command.destination,
-        &command.of.scope(),
-        &command.hands,
-        command.taking,
-        scope,
-    )?;
+    let (results, lines) =
+        resume_everywhere(&selection, &command.destination, &command.of.scope(), &command.hands, command.taking)?;
 
-    results.finish(
-        |results| {
-            if command.json {
-                let answer =
-                    json!({ "dry_run": command.hands.dry_run, "resumed": results.is_complete(), "lines": lines });
-                return output::json(&results.add_to(answer));
-            }
-            output::line(format_args!(
-                "{} {}{}; keys or topics released: {lines}",
-                command.hands.would("resumed", "would resume"),
-                command.of.words(&command.destination),
-                results.extent()
-            ))
-        },
-        scope,
-    )
+    results.finish(|results| {
+        if command.json {
+            let answer = json!({ "dry_run": command.hands.dry_run, "resumed": results.is_complete(), "lines": lines });
+            return output::json(&results.add_to(answer));
+        }
+        output::line(format_args!(
+            "{} {}{}; keys or topics released: {lines}",
+            command.hands.would("resumed", "would resume"),
+            command.of.words(&command.destination),
+            results.extent()
+        ))
+    })
 }
 
 /// Fails if the key is held in one tenant's file, and held or paused in another. A pause alone is ended in all, as it was set.
@@ -206,7 +188,6 @@ fn refuse_shared_hold(
     command: &PauseArgs,
     files: AllFilesArgs,
     selection: &OutboxSelection,
-    scope: &HintScope,
 ) -> Result<(), CommandError> {
     let Some(key) = command.of.key() else { return Ok(()) };
 
@@ -218,7 +199,7 @@ fn refuse_shared_hold(
     let (preview, mut is_held) = (command.hands.preview(), false);
     let would_resume = |outbox: &SelectedOutbox| {
         let note_hold = |outcome| is_held |= matches!(outcome, OperationOutcome::Resumed(report) if report.pauses == 0);
-        match preview.run_or_skip(&outbox.location, command.taking, &operation, note_hold, scope) {
+        match preview.run_or_skip(outbox, command.taking, &operation, note_hold) {
             Ok(()) => Ok(true),
             Err(NotDone::Failed(error)) => Err(error),
             Err(_) => Ok(false),
@@ -239,7 +220,6 @@ pub(crate) fn resume_everywhere(
     scope: &OperationScope,
     hands: &AuditArgs,
     taking: HandoverArgs,
-    hint_scope: &HintScope,
 ) -> Result<(FileResults, usize), CommandError> {
     let resume = |extent| Operation::Resume { destination: destination.into(), scope: scope.clone(), extent };
     selection.warn_of_unknown_table_order();
@@ -247,18 +227,12 @@ pub(crate) fn resume_everywhere(
     let mut lines = 0;
     let results = run_in_all_files(selection, destination, &files_of(selection, destination)?, |outbox| {
         let mut has_resumed = false;
-        let result = hands.run_or_skip(
-            &outbox.location,
-            taking,
-            &resume(extent_for(selection, outbox)),
-            |outcome| {
-                if let OperationOutcome::Resumed(resumed) = outcome {
-                    lines += resumed.lines;
-                    has_resumed = resumed.pauses + resumed.lines > 0;
-                }
-            },
-            hint_scope,
-        );
+        let result = hands.run_or_skip(outbox, taking, &resume(extent_for(selection, outbox)), |outcome| {
+            if let OperationOutcome::Resumed(resumed) = outcome {
+                lines += resumed.lines;
+                has_resumed = resumed.pauses + resumed.lines > 0;
+            }
+        });
         match result {
             // The pause of an unfinished command is refused too, and remains.
             Err(NotDone::Skipped(refusal)) if is_paused(&outbox.location, destination, scope)? => Err(refusal.into()),

@@ -81,7 +81,7 @@ pub(crate) fn run(command: &PruneCommand, scope: &mut HintScope) -> Result<(), C
     let results = file_loop::run(&selection, &outboxes, |outbox| {
         let location = &outbox.location;
         let keep = retention_of(command, outbox).map_err(|failure| failure.about(location))?;
-        crate::copies::warn_if_copy(location, scope);
+        outbox.warn_if_copy();
         let done =
             one(location, keep, selection.app_of(outbox), command.vacuum).map_err(|failure| failure.about(location))?;
         if !command.json {
@@ -91,16 +91,13 @@ pub(crate) fn run(command: &PruneCommand, scope: &mut HintScope) -> Result<(), C
         Ok(())
     });
 
-    results.finish(
-        |results| {
-            if command.json {
-                output::json(&results.add_to(serde_json::json!({ "databases": all })))
-            } else {
-                lines.finish()
-            }
-        },
-        scope,
-    )
+    results.finish(|results| {
+        if command.json {
+            output::json(&results.add_to(serde_json::json!({ "databases": all })))
+        } else {
+            lines.finish()
+        }
+    })
 }
 
 /// The configured retention, or else the one that the outbox's relay has stored.

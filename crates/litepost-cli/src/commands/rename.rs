@@ -60,7 +60,7 @@ pub(crate) fn run(command: &RenameCommand, scope: &mut HintScope) -> Result<(), 
     let mut entries = Vec::new();
     let mut lines = ProgressLines::default();
     let results = file_loop::run(&selection, &outboxes, |outbox| {
-        crate::copies::warn_if_copy(&outbox.location, scope);
+        outbox.warn_if_copy();
         for (file, old_name, destination) in renames_in(command, outbox) {
             let Some(is_changed) = rename_in_outbox(command, file, &old_name, destination)? else { continue };
             let new_name = &*destination.name;
@@ -78,15 +78,12 @@ pub(crate) fn run(command: &RenameCommand, scope: &mut HintScope) -> Result<(), 
         return Err(CommandError::user(message, hint!("check the old name; `litepost status` lists the destinations")));
     }
 
-    results.with_partial_work(!entries.is_empty()).finish(
-        |results| {
-            if command.json {
-                return output::json(&results.add_to(json!({ "dry_run": audit.dry_run, "renamed": entries })));
-            }
-            lines.finish()
-        },
-        scope,
-    )?;
+    results.with_partial_work(!entries.is_empty()).finish(|results| {
+        if command.json {
+            return output::json(&results.add_to(json!({ "dry_run": audit.dry_run, "renamed": entries })));
+        }
+        lines.finish()
+    })?;
     // The relay would not deliver from a file that keeps the old name.
     if is_any_unreadable { Err(CommandError::Finding) } else { Ok(()) }
 }

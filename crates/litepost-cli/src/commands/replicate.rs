@@ -29,7 +29,7 @@ use litepost_replicate::{Error, Replication, TimeZones};
 use serde::Serialize;
 
 use super::run_admin::AdminArgs;
-use crate::args::{SQLITE_ONLY, SecretArg, SourceOrTarget, SourceOrTargetParser};
+use crate::args::{SQLITE_ONLY, SecretArg, SourceOrTarget, SourceOrTargetParser, ValueError};
 use crate::failure::CommandError;
 use crate::output::{self, BufferedStdout, harmless};
 use crate::report;
@@ -170,31 +170,32 @@ impl ReplicateCommand {
     }
 }
 
-fn parse_column_type(text: &str) -> Result<(String, String), String> {
+fn parse_column_type(text: &str) -> Result<(String, String), ValueError> {
     match text.rsplit_once('=') {
         Some((column, sql_type)) if column.contains('.') && !sql_type.trim().is_empty() => {
             Ok((column.into(), sql_type.into()))
         }
-        _ => Err("expected TABLE.COLUMN=TYPE, such as 'orders.total=numeric(12,2)'".into()),
+        _ => Err(ValueError::Expected("TABLE.COLUMN=TYPE, such as 'orders.total=numeric(12,2)'")),
     }
 }
 
 /// Parses `[TABLE.COLUMN=]ZONE` into the column, if there is one, and the zone.
-fn parse_time_zone(text: &str) -> Result<(Option<String>, String), String> {
+fn parse_time_zone(text: &str) -> Result<(Option<String>, String), ValueError> {
     let (column, zone) = text.rsplit_once('=').map_or((None, text), |(column, zone)| (Some(column), zone));
     if column.is_some_and(|column| !column.trim_matches('.').contains('.')) {
-        return Err("expected ZONE or TABLE.COLUMN=ZONE, such as orders.created_at=UTC".into());
+        return Err(ValueError::Expected("ZONE or TABLE.COLUMN=ZONE, such as orders.created_at=UTC"));
     }
-    TimeZones::check(zone).map(|()| (column.map(str::to_owned), zone.to_owned()))
+    TimeZones::check(zone).map_err(|error| ValueError::Shared(error.to_string()))?;
+    Ok((column.map(str::to_owned), zone.to_owned()))
 }
 
 /// Parses `--sequence` into the sequence's name and what it continues after.
-fn parse_sequence(text: &str) -> Result<(String, String), String> {
+fn parse_sequence(text: &str) -> Result<(String, String), ValueError> {
     match text.split_once('=') {
         Some((name, after)) if after == "keep" || after.contains('.') || after.parse::<i64>().is_ok() => {
             Ok((name.into(), after.into()))
         }
-        _ => Err("expected NAME=TABLE.COLUMN, NAME=NUMBER or NAME=keep".into()),
+        _ => Err(ValueError::Expected("NAME=TABLE.COLUMN, NAME=NUMBER or NAME=keep")),
     }
 }
 

@@ -71,12 +71,12 @@ pub(crate) fn run(command: &RetryCommand, scope: &mut HintScope) -> Result<(), C
     let results = file_loop::run(&selection, &outboxes, |outbox| {
         if command.key.is_some() {
             // The key need not be in every outbox, so this fails only if all of them refuse.
-            audit.run_or_skip(&outbox.location, *handover, &operation, &mut add_to_total, scope)
+            audit.run_or_skip(outbox, *handover, &operation, &mut add_to_total)
         } else {
-            Ok(audit.run(&outbox.location, *handover, &operation, &mut add_to_total, scope)?)
+            Ok(audit.run(outbox, *handover, &operation, &mut add_to_total)?)
         }
     });
-    results.finish(|results| print_total(command, &total, results, &places::locations(&outboxes), scope), scope)
+    results.finish(|results| print_total(command, &total, results, &places::locations(&outboxes), scope))
 }
 
 fn print_total(

@@ -167,22 +167,19 @@ pub(crate) fn run(command: &RewindCommand, scope: &mut HintScope) -> Result<(), 
         report::warning("the files that cannot be read were not rewound", DO_NOT_REPEAT);
     }
 
-    results.with_partial_work(!done.is_empty()).finish(
-        |results| {
-            if !command.json {
-                return lines.finish();
-            }
-            let entries = done.iter().map(|(outbox, rewound)| {
-                let mut entry = json!(rewound);
-                entry["database"] = outbox.location.to_string().into();
-                entry
-            });
-            output::json(
-                &results.add_to(json!({ "dry_run": command.hands.dry_run, "rewound": entries.collect::<Vec<_>>() })),
-            )
-        },
-        scope,
-    )
+    results.with_partial_work(!done.is_empty()).finish(|results| {
+        if !command.json {
+            return lines.finish();
+        }
+        let entries = done.iter().map(|(outbox, rewound)| {
+            let mut entry = json!(rewound);
+            entry["database"] = outbox.location.to_string().into();
+            entry
+        });
+        output::json(
+            &results.add_to(json!({ "dry_run": command.hands.dry_run, "rewound": entries.collect::<Vec<_>>() })),
+        )
+    })
 }
 
 const STOP_NOTICE: &str =

@@ -22,7 +22,7 @@ use ratatui::crossterm::event::{self, Event, KeyEventKind};
 
 use self::screen::{OperatorAction, ScreenEffect, ScreenInput, ScreenState};
 use super::pause;
-use crate::args::OutboxArgs;
+use crate::args::{OutboxArgs, ValueError};
 use crate::clock;
 use crate::failure::CommandError;
 use crate::operation_args::{AuditArgs, HandoverArgs};
@@ -59,8 +59,8 @@ pub(crate) struct TopCommand {
     hands: AuditArgs,
 }
 
-fn seconds(text: &str) -> Result<Duration, String> {
-    crate::flags::duration_within(text, 1_000, 100, 3_600_000)
+fn seconds(text: &str) -> Result<Duration, ValueError> {
+    crate::flags::duration_within(text, 1_000, 100, 3_600_000).map_err(ValueError::Shared)
 }
 
 /// Watches until the user has seen enough.
@@ -73,7 +73,7 @@ pub(crate) fn run(command: &TopCommand, scope: &mut HintScope) -> Result<(), Com
     }
     let place = command.place.load_usable(LoadPurpose::Look, scope)?;
     // A mistake is told before the screen is taken.
-    let rows = status_rows::read_all(&place, scope)?;
+    let rows = status_rows::read_all(&place)?;
     let quiet = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
     let mut screen = ScreenState::new(named(&place), command.every, !command.no_color && !quiet);
     let began = clock::start();
@@ -119,7 +119,7 @@ fn watch(
         weak_spot("looking");
         let rows = place
             .list_again()
-            .and_then(|()| status_rows::read_all(&place, scope))
+            .and_then(|()| status_rows::read_all(&place))
             .map_err(|failure| error_line(&failure, scope));
         if inputs.send(ScreenInput::Looked { rows, at: began.elapsed() }).is_err() {
             return;
@@ -156,7 +156,7 @@ impl ActionRunner {
         let selection = self.place.load_with_settings(DopplerWait::Brief, scope)?;
         Ok(match deed {
             OperatorAction::Pause(name) => {
-                let (results, new) = pause::pause_everywhere(&selection, name, &whole, hands, self.taking, scope)?;
+                let (results, new) = pause::pause_everywhere(&selection, name, &whole, hands, self.taking)?;
                 results.into_result()?;
                 if new {
                     format!("{} {name}", hands.would("paused", "would pause"))
@@ -165,7 +165,7 @@ impl ActionRunner {
                 }
             }
             OperatorAction::Resume(name) => {
-                let (results, _) = pause::resume_everywhere(&selection, name, &whole, hands, self.taking, scope)?;
+                let (results, _) = pause::resume_everywhere(&selection, name, &whole, hands, self.taking)?;
                 results.into_result()?;
                 format!("{} {name}", hands.would("resumed", "would resume"))
             }

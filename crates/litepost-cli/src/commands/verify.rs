@@ -98,7 +98,7 @@ pub(crate) fn run(command: &VerifyCommand, scope: &mut HintScope) -> Result<(), 
     let (mut rows, mut failed) = (Vec::new(), false);
     // A file that cannot be read is one whose events are lost, until somebody has looked.
     for location in files(&place).into_iter().chain(place.unreadable_files()) {
-        match verify_outbox(command, &place, &location, scope) {
+        match verify_outbox(command, &place, &location) {
             Ok(row) => rows.push(row),
             Err(failure) if place.database().is_some() => return Err(failure),
             // The other files are none of this one's business.
@@ -137,7 +137,6 @@ fn verify_outbox(
     command: &VerifyCommand,
     place: &OutboxSelection,
     location: &OutboxLocation,
-    scope: &HintScope,
 ) -> Result<FileVerification, CommandError> {
     let about = |error: litepost::StoreError| CommandError::from(error).about(location);
     let (old, alone) = old(location).map_err(about)?;
@@ -149,9 +148,9 @@ fn verify_outbox(
         && command.remote
         && !found.problems.iter().any(|problem| matches!(problem, VerifyProblem::Damaged { .. }))
     {
-        unchecked = compare(place, location, &mut found.problems, &mut pruned_remedies, scope)?;
+        unchecked = compare(place, location, &mut found.problems, &mut pruned_remedies)?;
     }
-    let hint_of = |problem| pruned_remedies.hint_for(problem).about(location).render(scope);
+    let hint_of = |problem| pruned_remedies.hint_for(problem).about(location).render(&place.scope);
     let hints = found.iter().flat_map(|found| &found.problems).map(hint_of).collect();
     let mut unimported = unimported::find(&crate::store::ReadOnlyStore::new(location.clone()));
     unimported.retain(UnimportedRows::has_rows);
@@ -194,7 +193,6 @@ fn compare(
     location: &OutboxLocation,
     problems: &mut Vec<VerifyProblem>,
     pruned_remedies: &mut PrunedRemedies,
-    scope: &HintScope,
 ) -> Result<Vec<String>, CommandError> {
     let mut unchecked = Vec::new();
     for outbox in place.outboxes().iter().filter(|outbox| outbox.location == *location) {
@@ -212,10 +210,10 @@ fn compare(
             {
                 unchecked.push(route.name.to_string());
             }
-            problems.extend(answer.into_problem(&route.name, scope));
+            problems.extend(answer.into_problem(&route.name, &place.scope));
             let is_about_it = |problem: &VerifyProblem| matches!(problem, VerifyProblem::Ledger { destination, .. } if **destination == *route.name);
             if !problems.iter().any(is_about_it) {
-                problems.extend(lost::find_dispute(location, &route.name, scope)?);
+                problems.extend(lost::find_dispute(location, &route.name, &place.scope)?);
             }
             lost::warn_of_earlier_loss(location, &route.name)?;
         }

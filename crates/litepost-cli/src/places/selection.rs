@@ -21,6 +21,8 @@ use crate::{report, store};
 /// The outboxes that the arguments select.
 pub(crate) struct OutboxSelection {
     pub(crate) source: OutboxSource,
+    /// The scope of the hints about these outboxes.
+    pub(crate) scope: HintScope,
     /// A file that two apps share is listed for each.
     outboxes: Vec<SelectedOutbox>,
     unreadable: Vec<UnreadableFile>,
@@ -55,6 +57,13 @@ impl SelectedOutbox {
         routes.iter().map(|(destination, _)| destination).find(|destination| *destination.name == *name)
     }
 
+    pub(crate) fn warn_if_copy(&self) {
+        let on_copy = self.configured.as_ref().map(|file| file.on_copy);
+        crate::copies::warn_if_copy(&self.location, || {
+            on_copy.unwrap_or_else(|| super::on_copy_of(&self.location, None))
+        });
+    }
+
     fn app(&self) -> Option<&str> {
         self.configured.as_ref().map(|file| file.app.as_str())
     }
@@ -66,9 +75,10 @@ pub(crate) fn locations(outboxes: &[&SelectedOutbox]) -> Vec<OutboxLocation> {
 
 impl OutboxSelection {
     /// Lists the outboxes of `source`.
-    pub(crate) fn list(source: OutboxSource) -> Result<Self, CommandError> {
+    pub(crate) fn list(source: OutboxSource, scope: HintScope) -> Result<Self, CommandError> {
         let mut selection = Self {
             source,
+            scope,
             outboxes: Vec::new(),
             unreadable: Vec::new(),
             flag_settings: FlagSettings::default(),
@@ -109,8 +119,8 @@ impl OutboxSelection {
     }
 
     /// Leaves out the files of a pattern that have no outbox or cannot be read, and warns of every file that is left out.
-    pub(crate) fn skip_unusable(&mut self, scope: &HintScope) {
-        self.warn_of_unreadable(scope);
+    pub(crate) fn skip_unusable(&mut self) {
+        self.warn_of_unreadable();
 
         let OutboxSource::Config(config) = &mut self.source else { return };
         for outbox in std::mem::take(&mut self.outboxes) {
@@ -122,7 +132,7 @@ impl OutboxSelection {
                 continue;
             };
 
-            warn_of_skipped_file(&path, &error, scope);
+            warn_of_skipped_file(&path, &error, &self.scope);
             app.skip_file(path.clone());
             if !matches!(error, StoreError::NotMigrated | StoreError::Missing { .. }) {
                 self.unreadable.push(UnreadableFile { path, error, configured: outbox.configured });
@@ -131,8 +141,8 @@ impl OutboxSelection {
     }
 
     /// Warns of each file that is left out because it cannot be read.
-    pub(crate) fn warn_of_unreadable(&self, scope: &HintScope) {
-        self.unreadable.iter().for_each(|file| warn_of_skipped_file(&file.path, &file.error, scope));
+    pub(crate) fn warn_of_unreadable(&self) {
+        self.unreadable.iter().for_each(|file| warn_of_skipped_file(&file.path, &file.error, &self.scope));
     }
 
     /// Gives the files that a flag selects their settings from a configuration, by default that of the working folder.
@@ -163,11 +173,11 @@ impl OutboxSelection {
     }
 
     /// Warns with `consequence` if a flag selects the files, and their connections were needed but could not be loaded.
-    pub(crate) fn warn_of_missing_connections(&self, consequence: &str, scope: &HintScope) {
+    pub(crate) fn warn_of_missing_connections(&self, consequence: &str) {
         if let Some(config) = self.flag_settings.config().filter(|_| self.connected_files.has_failed()) {
             report::warning(
                 &harmless(&format!("the connections of {} cannot be loaded, so {consequence}", config.source.name())),
-                &hint!("run `litepost check`; if Doppler is slow, give a longer --timeout").render(scope),
+                &hint!("run `litepost check`; if Doppler is slow, give a longer --timeout").render(&self.scope),
             );
         }
     }

@@ -12,7 +12,6 @@ use litepost_relay::config::{App, AppOutbox, Config, ConfigError, LoadPurpose, O
 use litepost_relay::stores::OutboxLocation;
 
 use crate::failure::CommandError;
-use crate::hints::{self};
 use crate::output::harmless;
 use crate::report;
 
@@ -44,12 +43,11 @@ impl DopplerWait {
     }
 }
 
-/// The `on_copy` that the given or the default configuration has for this outbox, however the command has selected it.
-pub(crate) fn on_copy_of(location: &OutboxLocation, scope: &HintScope) -> OnCopy {
-    let settings = FlagSettings::load(hints::given_config(scope), Some(location), DopplerWait::Brief);
-    let app =
-        settings.file_at(location).and_then(|file| settings.config()?.apps.iter().find(|app| app.name == file.app));
-    app.map_or_default(|app| app.on_copy)
+/// The `on_copy` of an outbox in the configuration at `config_path`, or else in the default one.
+pub(crate) fn on_copy_of(location: &OutboxLocation, config_path: Option<&Path>) -> OnCopy {
+    FlagSettings::load(config_path, Some(location), DopplerWait::Brief)
+        .file_at(location)
+        .map_or_default(|file| file.on_copy)
 }
 
 /// The configuration that may serve the files that `--database` or `--db-dir` selects.

@@ -8,6 +8,7 @@ use litepost_store::quote::identifier;
 use rusqlite::{Connection, OptionalExtension as _};
 use serde::{Deserialize, Serialize};
 
+use crate::args::ValueError;
 use crate::failure::CommandError;
 
 /// The flags that describe the table.
@@ -115,15 +116,13 @@ impl ColumnRole {
 }
 
 /// Parses the `FIELD=COLUMN` of `--column`.
-fn parse_column_flag(text: &str) -> Result<(ColumnRole, String), String> {
+fn parse_column_flag(text: &str) -> Result<(ColumnRole, String), ValueError> {
     let ignore_case = true;
     let parsed = text
         .split_once('=')
         .and_then(|(role, column)| Some((ColumnRole::from_str(role, ignore_case).ok()?, column.into())));
-    parsed.ok_or_else(|| {
-        let roles: Vec<String> = ColumnRole::value_variants().iter().map(|role| role.name()).collect();
-        format!("expected FIELD=COLUMN, where FIELD is one of {}", roles.join(", "))
-    })
+    parsed
+        .ok_or_else(|| ValueError::UnknownField(ColumnRole::value_variants().iter().map(|role| role.name()).collect()))
 }
 
 /// A table and how to read it.

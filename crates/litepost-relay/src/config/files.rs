@@ -24,6 +24,8 @@ pub struct OutboxFile {
     pub table: Option<String>,
     /// The settings of the file as a whole.
     pub policy: FilePolicy,
+    /// Its app's `on_copy`.
+    pub on_copy: super::OnCopy,
     /// What is delivered from it, with the policy that holds for this file.
     pub routes: Vec<(Destination, DeliveryPolicy)>,
 }
@@ -50,6 +52,7 @@ impl App {
             AppOutbox::Database(location) => {
                 let database_file = |location| OutboxFile {
                     app: self.name.clone(),
+                    on_copy: self.on_copy,
                     location,
                     table: None,
                     policy: self.database_policy(),
@@ -177,6 +180,7 @@ impl App {
 
         OutboxFile {
             app: self.name.clone(),
+            on_copy: self.on_copy,
             location: OutboxLocation::File(folder.join(format!("{table}.db"))),
             policy: policies.of_table(&table),
             table: Some(table),

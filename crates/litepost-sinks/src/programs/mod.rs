@@ -152,7 +152,7 @@ impl Sink for ExecSink {
             let answer = self.program.ask(&line).await;
             let outcomes = answer.and_then(|answer| {
                 wire::outcomes(&answer, self.batch, count)
-                    .map_err(|why| Unavailable::new(UnavailableKind::Server, self.program.blame(&why)))
+                    .map_err(|why| Unavailable::new(UnavailableKind::Server, self.program.blame(&why.to_string())))
             });
             outcomes.unwrap_or_else(|trouble| vec![Outcome::Unavailable(trouble); count])
         })

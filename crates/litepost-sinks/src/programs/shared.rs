@@ -252,7 +252,7 @@ impl SharedProgramTask {
             let answer = program.ask(&wire::joined(self.batch_number, &parts, &finished_tables, &details)).await?;
             // `blame` adds the program's name and the last line of its stderr.
             outcomes = wire::outcomes(&answer, self.batch_number, event_count)
-                .map_err(|reason| Unavailable::new(UnavailableKind::Server, program.blame(&reason)))?;
+                .map_err(|reason| Unavailable::new(UnavailableKind::Server, program.blame(&reason.to_string())))?;
 
             let is_outage = outcomes.iter().all(|outcome| matches!(outcome, Outcome::Unavailable(_)));
             self.failing_since = is_outage.then(|| self.failing_since.unwrap_or_else(clock::instant));

@@ -33,10 +33,11 @@ impl Database {
     pub fn new(settings: &SinkSettings) -> Result<Self, SinkConfigError> {
         let database: Self = settings::connection(settings)?;
 
-        let path_error = |reason: String| SinkConfigError::new("connection.path", format!("is invalid: {reason}"));
-        let path = PathBuf::from(database_path(&database.path.to_string_lossy()).map_err(path_error)?);
+        let path_error =
+            |reason: &dyn std::fmt::Display| SinkConfigError::new("connection.path", format!("is invalid: {reason}"));
+        let path = PathBuf::from(database_path(&database.path.to_string_lossy()).map_err(|error| path_error(&error))?);
         if PathPattern::new(&settings.base_dir, &path).is_some() {
-            return Err(path_error("it is a pattern, but a destination is a single file".into()));
+            return Err(path_error(&"it is a pattern, but a destination is a single file"));
         }
 
         Ok(Self { path: settings::path(settings, &path, "connection.path")?, ..database })

@@ -69,7 +69,7 @@ pub(super) fn inspect_all(
 ) -> Result<Vec<ConnectionReport<String>>, CommandError> {
     let files: Arc<[OutboxFile]> = config.files().into();
     let mut looked: Vec<ConnectionReport> =
-        files.iter().map(|file| source(file, obstacles::on_copy_setting(config, file), any_file_system)).collect();
+        files.iter().map(|file| source(file, file.on_copy, any_file_system)).collect();
     if config.apps.iter().all(|app| app.destinations.is_empty()) {
         looked.push(ConnectionReport {
             place: config.source.name(),

@@ -11,7 +11,7 @@ use litepost::schema::{self, SchemaState};
 use litepost::sqloutbox::{self, DrainLock, LOCK_FILE};
 use litepost::{StoreError, wal_sharing};
 use litepost_core::hint;
-use litepost_relay::config::{Config, OnCopy};
+use litepost_relay::config::OnCopy;
 use litepost_relay::config::{DeliveryPolicy, Destination, OutboxFile, StartSetting};
 use litepost_relay::inspect::InspectionFinding;
 use litepost_relay::remote;
@@ -101,11 +101,6 @@ fn inspect_sqlite_contents(
     inspect_delivery_state(file, on_copy)
 }
 
-/// The `on_copy` of the app that has `file`.
-pub(super) fn on_copy_setting(config: &Config, file: &OutboxFile) -> OnCopy {
-    config.apps.iter().find(|app| app.name == file.app).map_or_default(|app| app.on_copy)
-}
-
 /// The obstacles that any store can have: the outbox is a copy, or a destination's configured lanes conflict with
 /// its stored state.
 fn inspect_delivery_state(file: &OutboxFile, on_copy: OnCopy) -> Result<Vec<InspectionFinding>, StoreError> {
@@ -192,6 +187,7 @@ pub(super) async fn inspect_ledger(
             app: file.app.clone(),
             table: None,
             policy: file.policy,
+            on_copy: file.on_copy,
         };
 
         // Skip a copied outbox that `on_copy` allows: the relay adopts it or makes it independent before it compares.

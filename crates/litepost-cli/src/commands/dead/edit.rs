@@ -75,7 +75,6 @@ pub(super) fn edit(command: &EditCommand, scope: &mut HintScope) -> Result<(), C
             OperationOutcome::Refused(refused) => refusals.add(location, refused),
             _ => {}
         },
-        scope,
     )?;
 
     let Some(report) = report else { return refusals.into_edit_result(scope) };

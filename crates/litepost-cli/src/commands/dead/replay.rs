@@ -14,7 +14,7 @@ use serde_json::json;
 use super::preview;
 use super::refusals::Refusals;
 use super::select::DeadSelectionArgs;
-use crate::args::OutboxArgs;
+use crate::args::{OutboxArgs, ValueError};
 use crate::failure::CommandError;
 use crate::file_loop::{self, FileResults};
 use crate::listing::JsonList;
@@ -49,16 +49,16 @@ pub(super) struct ReplayCommand {
 }
 
 /// `50`, `50/s`, `10/m`: how many per second.
-fn rate(text: &str) -> Result<f64, String> {
+fn rate(text: &str) -> Result<f64, ValueError> {
     let (number, per) = text.split_once('/').unwrap_or((text, "s"));
     let seconds = match per {
         "s" => 1.0,
         "m" | "min" => 60.0,
-        _ => return Err("expected a rate such as 50, 50/s or 10/m".into()),
+        _ => return Err(ValueError::Expected("a rate such as 50, 50/s or 10/m")),
     };
     match number.parse::<f64>() {
         Ok(number) if number.is_finite() && number > 0.0 => Ok(number / seconds),
-        _ => Err("expected a rate above 0, such as 50, 50/s or 10/m".into()),
+        _ => Err(ValueError::Expected("a rate above 0, such as 50, 50/s or 10/m")),
     }
 }
 
@@ -144,17 +144,15 @@ pub(super) fn replay(command: &ReplayCommand, scope: &mut HintScope) -> Result<(
     };
     let selection = command.place.load_with_settings(DopplerWait::Brief, scope)?;
     let results = match &command.which.by.destination {
-        Some(destination) if command.in_order => {
-            replay_in_order(command, &selection, destination, &mut replays, scope)?
-        }
-        _ => replay_in_files(command, &selection, &mut replays, scope)?,
+        Some(destination) if command.in_order => replay_in_order(command, &selection, destination, &mut replays)?,
+        _ => replay_in_files(command, &selection, &mut replays)?,
     };
 
     let refusals = std::mem::take(&mut replays.refusals);
     let has_partial_work = replays.count > 0 || !refusals.is_empty();
     let result = results
         .with_partial_work(has_partial_work)
-        .finish(|results| summarize(command, replays, &refusals, results, scope), scope);
+        .finish(|results| summarize(command, replays, &refusals, results, scope));
 
     let refusal_result = refusals.into_result(&command.which.filter_arguments(), scope);
     if let (Err(_), Err(refusal)) = (&result, &refusal_result) {
@@ -167,7 +165,6 @@ fn replay_in_files(
     command: &ReplayCommand,
     selection: &OutboxSelection,
     replays: &mut ReplayProgress,
-    scope: &HintScope,
 ) -> Result<FileResults, CommandError> {
     let (letters, outboxes) = command.which.resolve(selection.existing())?;
     let interval = command.rate.map(|rate| Duration::try_from_secs_f64(1.0 / rate).unwrap_or(Duration::MAX));
@@ -177,8 +174,8 @@ fn replay_in_files(
     command.refuse_shared_key(&outboxes)?;
 
     Ok(file_loop::run(selection, &outboxes, |outbox| {
-        let add_outcome = |outcome| replays.add(command, &outbox.location, outcome, scope);
-        command.hands.run_replay(outbox, command.taking, &operation, &DeadFilter::default(), add_outcome, scope)?;
+        let add_outcome = |outcome| replays.add(command, &outbox.location, outcome, &selection.scope);
+        command.hands.run_replay(outbox, command.taking, &operation, &DeadFilter::default(), add_outcome)?;
         Ok(())
     }))
 }
@@ -188,7 +185,6 @@ fn replay_in_order(
     selection: &OutboxSelection,
     destination: &str,
     replays: &mut ReplayProgress,
-    scope: &HintScope,
 ) -> Result<FileResults, CommandError> {
     let filters = &command.which.by;
     let group = match (&filters.key, &filters.topic) {
@@ -220,9 +216,8 @@ fn replay_in_order(
     }
 
     Ok(file_loop::run(selection, &outboxes, |outbox| {
-        let add_outcome = |outcome| replays.add(command, &outbox.location, outcome, scope);
-        let left_open =
-            command.hands.run_replay(outbox, command.taking, &operation, &letters.filter, add_outcome, scope)?;
+        let add_outcome = |outcome| replays.add(command, &outbox.location, outcome, &selection.scope);
+        let left_open = command.hands.run_replay(outbox, command.taking, &operation, &letters.filter, add_outcome)?;
         replays.left_open += left_open;
         Ok(())
     }))

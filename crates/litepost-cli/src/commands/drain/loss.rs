@@ -26,12 +26,11 @@ pub(super) fn require_none(
     selection: &OutboxSelection,
     outboxes: &[&SelectedOutbox],
     remaining_time: impl Fn() -> Duration,
-    scope: &HintScope,
 ) -> Result<(), CommandError> {
     let check = LossCheck { command, selection };
-    let unchecked = check.check_directly(outboxes, scope)?;
+    let unchecked = check.check_directly(outboxes, &selection.scope)?;
     if !unchecked.is_empty() {
-        check.wait_for_relay(unchecked, remaining_time, scope)?;
+        check.wait_for_relay(unchecked, remaining_time, &selection.scope)?;
     }
     outboxes.iter().try_for_each(|outbox| lost::warn_of_earlier_loss(&outbox.location, &command.destination))
 }
@@ -58,7 +57,7 @@ impl<'a> LossCheck<'a> {
                 continue;
             }
 
-            match lost::check_for_loss(self.selection, outbox, destination, scope)? {
+            match lost::check_for_loss(self.selection, outbox, destination)? {
                 LossCheckOutcome::Lost(failure) if scope.has_several_outboxes => return Err(failure.about(location)),
                 LossCheckOutcome::Lost(failure) => return Err(failure),
                 LossCheckOutcome::Accepted(loss) => {
@@ -150,7 +149,7 @@ impl<'a> LossCheck<'a> {
     ) -> Result<CommandError, CommandError> {
         let destination = &self.command.destination;
         let locations = places::locations(unchecked);
-        self.selection.warn_of_missing_connections("the destination cannot be checked from here", scope);
+        self.selection.warn_of_missing_connections("the destination cannot be checked from here");
         if let Some(outage) = problem_of(&locations, destination, DestinationCondition::Unavailable, scope)? {
             report::say(&harmless(&format!("{destination}: {}", outage.statement())));
         }

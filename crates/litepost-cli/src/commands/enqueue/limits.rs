@@ -11,6 +11,15 @@ use litepost_relay::stores::OutboxLocation;
 
 use crate::events::EventSizes;
 
+/// The part of an event that is too large, and its limit.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum SizeError {
+    #[error("the payload is larger than max_payload_bytes ({0} bytes)")]
+    Payload(i64),
+    #[error("the headers are larger than max_header_bytes ({0} bytes)")]
+    Headers(i64),
+}
+
 /// What to do about a refusal of [`SizeLimitCache::check`].
 pub(super) fn hint() -> Hint {
     hint!("send a reference to the data, or raise the limit in the configuration and run `litepost migrate`")
@@ -44,12 +53,12 @@ impl SizeLimitCache {
 
     /// Fails if an event of these sizes is too large for `outbox`. The limits are read again before a refusal, because
     /// they may have been raised while a pipe was open.
-    pub(super) fn check(&mut self, outbox: &OutboxLocation, sizes: EventSizes) -> Result<(), String> {
+    pub(super) fn check(&mut self, outbox: &OutboxLocation, sizes: EventSizes) -> Result<(), SizeError> {
         let check_against = |[max_payload_bytes, max_header_bytes]: [i64; 2]| {
             if exceeds_limit(sizes.payload, max_payload_bytes) {
-                Err(format!("the payload is larger than max_payload_bytes ({max_payload_bytes} bytes)"))
+                Err(SizeError::Payload(max_payload_bytes))
             } else if exceeds_limit(sizes.headers, max_header_bytes) {
-                Err(format!("the headers are larger than max_header_bytes ({max_header_bytes} bytes)"))
+                Err(SizeError::Headers(max_header_bytes))
             } else {
                 Ok(())
             }

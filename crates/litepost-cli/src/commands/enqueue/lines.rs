@@ -343,7 +343,7 @@ impl LineEnqueuer<'_> {
             // A topic without an outbox gets the default limits here, and is reported by `by_file`.
             let outbox = self.place.outbox_for(self.command.app.as_deref(), topic);
             let outbox = outbox.unwrap_or_else(|_| OutboxLocation::File(PathBuf::new()));
-            self.limits.check(&outbox, sizes).inspect_err(|_| hint = limits::hint())
+            self.limits.check(&outbox, sizes).inspect_err(|_| hint = limits::hint()).map_err(|error| error.to_string())
         };
         let event = events::parse(text, self.command.topic.as_deref(), self.command.max_nesting, &mut admit);
         let events::ParsedLine { event, is_dead_letter } = event

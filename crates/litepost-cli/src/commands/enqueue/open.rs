@@ -31,7 +31,9 @@ pub(super) fn writer(
     let producer = open().map_err(|failure| failure.about(location))?;
     // In PostgreSQL the check needs a second connection, and tables that a producer's role may not read.
     if location.file().is_some() {
-        crate::copies::warn_if_copy(location, scope);
+        crate::copies::warn_if_copy(location, || {
+            crate::places::on_copy_of(location, crate::hints::given_config(scope))
+        });
     }
     Ok(producer)
 }

@@ -87,7 +87,8 @@ fn sqlite(url: &str) -> Result<InboxConnection, CommandError> {
     let path = if Path::new(path).is_file() {
         path.to_owned()
     } else {
-        litepost_relay::config::database_path(url).map_err(|why| CommandError::user(why, format!("use {URLS}")))?
+        litepost_relay::config::database_path(url)
+            .map_err(|why| CommandError::user(why.to_string(), format!("use {URLS}")))?
     };
     let path = Path::new(&path);
     if !path.is_file() {

@@ -15,6 +15,7 @@ use litepost_inbox::{
 
 use super::InboxArgs;
 use super::connect::{self, InboxConnection};
+use crate::args::ValueError;
 use crate::failure::CommandError;
 use crate::output::{self, BufferedStdout, age, harmless};
 
@@ -81,14 +82,13 @@ pub(super) struct InboxCleanCommand {
 }
 
 /// Reads a duration. A number without a unit is seconds, unless it is so small that days or hours were probably meant.
-fn parse_time(text: &str) -> Result<Duration, String> {
+fn parse_time(text: &str) -> Result<Duration, ValueError> {
     const LIKELY_SECONDS_MIN: Duration = Duration::from_secs(1_000);
 
-    let duration = crate::flags::parse_seconds(text)?;
+    let duration = crate::flags::parse_seconds(text).map_err(ValueError::Shared)?;
     let has_unit = crate::flags::parse_age_ms(text).is_ok();
     if !has_unit && !duration.is_zero() && duration < LIKELY_SECONDS_MIN {
-        let number = duration.as_secs_f64();
-        return Err(format!("it has no unit; write {number}d for days, or {number}s for seconds"));
+        return Err(ValueError::NoUnit(duration.as_secs_f64()));
     }
     Ok(duration)
 }

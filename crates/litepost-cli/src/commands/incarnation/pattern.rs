@@ -61,7 +61,7 @@ pub(super) fn adopt_copies(files: &[PathBuf], args: &EpochChangeArgs, scope: &Hi
     for MatchedOutbox { path, origin, .. } in outboxes.iter().filter(|outbox| outbox.is_copy) {
         let adoption_result = match paths_by_origin[origin.as_str()].iter().find(|other_path| *other_path != path) {
             Some(other_path) => Err(same_origin_error(path, other_path)),
-            None => args.apply(&OutboxLocation::File(path.into()), &Operation::Adopt { in_place: false }, scope),
+            None => args.apply(&OutboxLocation::File(path.into()), &Operation::Adopt { in_place: false }),
         };
         match adoption_result {
             Ok(epoch_change) => report.adopted.extend(epoch_change),

@@ -106,22 +106,14 @@ impl Rewind<'_> {
         };
 
         let oldest_seq = store::read(location, |snapshot| snapshot.bounds())?.map(|(oldest_seq, _)| oldest_seq);
-        let result = audit.run(
-            location,
-            *handover,
-            &operation,
-            |outcome| {
-                let OperationOutcome::Rewound(rewound) = outcome else { return };
-                on_rewound(rewound);
-                if matches!(self.to, Some(RewindTo::Time(_)))
-                    && Some(rewound.first) == oldest_seq
-                    && rewound.first > Seq(1)
-                {
-                    warn_of_pruned_events(location, rewound.first);
-                }
-            },
-            scope,
-        );
+        let result = audit.run(outbox, *handover, &operation, |outcome| {
+            let OperationOutcome::Rewound(rewound) = outcome else { return };
+            on_rewound(rewound);
+            if matches!(self.to, Some(RewindTo::Time(_))) && Some(rewound.first) == oldest_seq && rewound.first > Seq(1)
+            {
+                warn_of_pruned_events(location, rewound.first);
+            }
+        });
         match result {
             Ok(()) if self.command.lost => Ok(lost::warn_of_earlier_loss(location, destination)?),
             // A ledger needs `--reapply` in every file.

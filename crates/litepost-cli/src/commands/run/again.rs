@@ -79,7 +79,7 @@ pub(super) async fn reload_when_asked(
         let load_scope = scope.clone();
         let loaded =
             tokio::task::spawn_blocking(move || load_release(&loading, any_file_system, &known, &load_scope)).await;
-        let loaded = loaded.unwrap_or_else(|error| Err(error.to_string()));
+        let loaded = loaded.unwrap_or_else(|error| Err(CommandError::unexpected(error.to_string(), "")));
         let mut concerned = files.get();
         let mut detail = match loaded {
             Ok((relay, config)) => {
@@ -99,7 +99,8 @@ pub(super) async fn reload_when_asked(
                 }
                 detail
             }
-            Err(error) => {
+            Err(failure) => {
+                let error = describe_refusal(&failure, &scope);
                 tracing::error!(config = %path.display(), %error, "the configuration is invalid: nothing was changed");
                 json!({ "error": error })
             }
@@ -202,42 +203,44 @@ fn load_release(
     any_file_system: bool,
     known: &[OutboxLocation],
     scope: &HintScope,
-) -> Result<(RelayConfig, Config), String> {
+) -> Result<(RelayConfig, Config), CommandError> {
     let Some(directory) = workdir::moved_directory() else { return load(path, any_file_system, known, scope) };
     // The running relay knows its files by relative paths, so it must not move for a configuration that is refused.
     load(&directory.join(path), any_file_system, known, scope)?;
     let previous = std::env::current_dir();
-    std::env::set_current_dir(directory).map_err(|error| format!("cannot enter {}: {error}", directory.display()))?;
+    std::env::set_current_dir(directory)
+        .map_err(|error| CommandError::user(format!("cannot enter {}: {error}", directory.display()), ""))?;
     load(path, any_file_system, known, scope).inspect_err(|_| drop(previous.and_then(std::env::set_current_dir)))
 }
 
-/// The configuration, or everything that is wrong with it.
+/// Everything that is wrong with a configuration, on one line.
+fn describe_refusal(failure: &CommandError, scope: &HintScope) -> String {
+    if let CommandError::Config(error) = failure
+        && let ConfigError::Invalid { source_file, problems } = &**error
+    {
+        let errors = problems.iter().filter(|problem| problem.severity == Severity::Error);
+        return errors.map(|problem| one_line(source_file, problem, scope)).collect::<Vec<_>>().join("; ");
+    }
+    Some(failure.message()).filter(|message| !message.is_empty()).unwrap_or_else(|| "an outbox cannot be used".into())
+}
+
 fn load(
     path: &Path,
     any_file_system: bool,
     known: &[OutboxLocation],
     scope: &HintScope,
-) -> Result<(RelayConfig, Config), String> {
-    let config = Config::load(path, LoadPurpose::Deliver).map_err(|error| match &error {
-        ConfigError::Invalid { source_file, problems } => {
-            let errors = problems.iter().filter(|problem| problem.severity == Severity::Error);
-            errors.map(|problem| one_line(source_file, problem, scope)).collect::<Vec<_>>().join("; ")
-        }
-        other => other.to_string(),
-    })?;
+) -> Result<(RelayConfig, Config), CommandError> {
+    let config = Config::load(path, LoadPurpose::Deliver)?;
     for warning in &config.warnings {
         tracing::warn!("{}", one_line(&config.source, warning, scope));
     }
     let relay = config.relay_with_defaults();
     if names_nobody(&config) {
-        return Err("it names no destination".to_owned());
+        return Err(CommandError::user("it names no destination", ""));
     }
     // A new path that leads nowhere is more likely a mistake than a database to wait for.
     let waits = |location: &OutboxLocation| known.contains(location);
-    check_files(&config, &relay, any_file_system, waits, scope).map_err(|failure| match failure {
-        CommandError::User { message, .. } | CommandError::Unexpected { message, .. } => message,
-        _ => "an outbox cannot be used".to_owned(),
-    })?;
+    check_files(&config, &relay, any_file_system, waits, scope)?;
     Ok((relay, config))
 }
 

@@ -96,7 +96,7 @@ pub struct ZoneName(pub(in crate::config) String);
 impl ValueKind for ZoneName {
     fn read(node: &TomlNode) -> Result<Self, String> {
         let TomlValue::Text(name) = &node.value else { return expected(&Self::describe(), node) };
-        TimeZones::check(name).map(|()| Self(name.clone()))
+        TimeZones::check(name).map(|()| Self(name.clone())).map_err(|error| error.to_string())
     }
 
     fn schema() -> serde_json::Value {
@@ -120,7 +120,11 @@ impl ValueKind for ColumnZones {
 
         // Zones have the same form as types: a string for each `table.column`.
         let ColumnTypes(zones) = ColumnTypes::read(node)?;
-        zones.iter().try_for_each(|(_, name)| TimeZones::check(name)).map(|()| Self(zones))
+        zones
+            .iter()
+            .try_for_each(|(_, name)| TimeZones::check(name))
+            .map(|()| Self(zones))
+            .map_err(|error| error.to_string())
     }
 
     fn schema() -> serde_json::Value {
