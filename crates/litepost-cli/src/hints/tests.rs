@@ -24,8 +24,15 @@ fn sources(directory: &Path) -> Vec<PathBuf> {
     found
 }
 
-/// The commands in backticks, outside comments and docstrings, each with whether it is in a `hint!`.
-fn suggestions(source: &str) -> Vec<(String, bool)> {
+#[derive(PartialEq)]
+enum TextKind {
+    Hint,
+    Help,
+    Plain,
+}
+
+/// The commands in backticks, outside comments and docstrings, each with the kind of its string.
+fn suggestions(source: &str) -> Vec<(String, TextKind)> {
     let code = source.split("#[cfg(test)]\nmod tests {").next().unwrap();
     let code: String = code.split("\"\"\"").step_by(2).collect();
     let lines = code.lines().map(str::trim).filter(|line| !line.starts_with("//") && !line.starts_with("# "));
@@ -34,15 +41,17 @@ fn suggestions(source: &str) -> Vec<(String, bool)> {
     let text = text.replace("\\\"", "");
     let to_suggestion = |(start, prefix): (usize, &str)| {
         let (command, _) = text[start + prefix.len()..].split_once('`')?;
-        let (before_literal, _) = text[..start].rsplit_once('"')?;
+        let (before_literal, literal) = text[..start].rsplit_once('"')?;
+        let other_kind = if literal.starts_with("Example") { TextKind::Help } else { TextKind::Plain };
+        let kind = if before_literal.trim_end().ends_with("hint!(") { TextKind::Hint } else { other_kind };
         let is_literal = !command.contains(['"', '\n']);
-        is_literal.then(|| (command.to_owned(), before_literal.trim_end().ends_with("hint!(")))
+        is_literal.then(|| (command.to_owned(), kind))
     };
     text.match_indices("`litepost ").filter_map(to_suggestion).collect()
 }
 
 /// The suggestions of the whole product, each with its file.
-fn all_suggestions() -> Vec<(PathBuf, String, bool)> {
+fn all_suggestions() -> Vec<(PathBuf, String, TextKind)> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     let crates = std::fs::read_dir(root.join("crates")).unwrap().map(|entry| entry.unwrap().path().join("src"));
     let directories = crates.chain([root.join("clients/python/src")]).filter(|path| path.is_dir());
@@ -52,7 +61,7 @@ fn all_suggestions() -> Vec<(PathBuf, String, bool)> {
         let commands = suggestions(&std::fs::read_to_string(&path).unwrap());
         // A command whose name is a placeholder cannot be checked.
         let commands = commands.into_iter().filter(|(command, _)| !command.starts_with('{'));
-        found.extend(commands.map(|(command, is_hint)| (path.clone(), command, is_hint)));
+        found.extend(commands.map(|(command, kind)| (path.clone(), command, kind)));
     }
     assert!(found.len() > 200, "only {} suggestions were found", found.len());
     found
@@ -145,7 +154,8 @@ fn every_hint_selects_its_outbox_in_every_scope() {
         ["adopt", "blocked", "dead", "fast-forward", "resume", "retry", "rewind", "skip", "verify"];
     let mut parser = Cli::command();
     let mut parse = |words: &[String]| parser.try_get_matches_from_mut(words);
-    let templates = all_suggestions().into_iter().filter(|(.., is_hint)| *is_hint).map(|(_, template, _)| template);
+    let templates =
+        all_suggestions().into_iter().filter(|(.., kind)| *kind == TextKind::Hint).map(|(_, template, _)| template);
     let templates: std::collections::BTreeSet<_> = templates.filter(|template| !template.ends_with("--help")).collect();
 
     for (template, text) in
@@ -202,12 +212,24 @@ fn every_hint_selects_its_outbox_in_every_scope() {
 
 #[test]
 fn a_command_outside_a_hint_parses_and_needs_no_scope() {
-    // Help, stored texts, and the errors of packages that do not know the command line.
-    let is_exempt = |path: &Path| ["clients/python"].iter().any(|part| path.to_string_lossy().contains(part));
+    // These describe a command, or are stored, and advise nobody to run it now.
+    const DESCRIPTIONS: [(&str, &str); 7] = [
+        ("commands/demo.rs", "demo"),
+        ("commands/init.rs", "check"),
+        ("config/reference.rs", "run"),
+        ("replica/mod.rs", "replicate --remove"),
+        ("replica/triggers.rs", "replicate DATABASE --remove"),
+        ("src/api.rs", "status --json"),
+        ("src/metrics.rs", "status"),
+    ];
+
     let mut wrong = Vec::new();
-    for (path, command, _) in all_suggestions().into_iter().filter(|(.., is_hint)| !is_hint) {
+    for (path, command, kind) in all_suggestions().into_iter().filter(|(.., kind)| *kind != TextKind::Hint) {
         wrong.extend(parse_error(&command).map(|error| format!("{}: {error}", path.display())));
-        let needs_hint = !is_exempt(&path) && !command.ends_with("--help");
+
+        let is_description = DESCRIPTIONS.iter().any(|(file, text)| path.ends_with(file) && command == *text);
+        let is_rust = path.extension().is_some_and(|extension| extension == "rs");
+        let needs_hint = kind == TextKind::Plain && is_rust && !is_description && !command.ends_with("--help");
         wrong.extend(needs_hint.then(|| format!("{}: use hint! for `litepost {command}`", path.display())));
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
