@@ -24,8 +24,10 @@ static MASKS_BY_DESTINATION: RwLock<BTreeMap<String, SecretMasks>> = RwLock::new
 pub fn register(destination: &str, mut secrets: SecretMasks) {
     let mut registry = MASKS_BY_DESTINATION.write();
 
-    // The longest match wins, so the name stays intact if a variable holds one of its words: commands in hints need it.
-    secrets.add_exact(destination, destination);
+    // The longest match wins, so these stay intact if a variable holds one of their words: commands in hints need them.
+    for protected_text in [destination, "`litepost "] {
+        secrets.add_exact(protected_text, protected_text);
+    }
 
     // The earlier secrets come last, so the limit drops the oldest and never a new one.
     let max_entries = SECRETS_MAX.max(secrets.entries.len());
@@ -255,13 +257,13 @@ mod tests {
     }
 
     #[test]
-    fn the_destinations_name_stays_usable() {
+    fn a_command_in_a_hint_stays_usable() {
         let mut secrets = SecretMasks::default();
         secrets.add("shop", "${DB}");
         secrets.add("litepost", "${USER}");
         register("shop.copy", secrets);
-        let masked = apply("shop.copy", "litepost at shop: shop.copy");
-        assert_eq!(masked, "${USER} at ${DB}: shop.copy");
+        let masked = apply("shop.copy", "litepost at shop: run `litepost rewind shop.copy`");
+        assert_eq!(masked, "${USER} at ${DB}: run `litepost rewind shop.copy`");
     }
 
     #[test]

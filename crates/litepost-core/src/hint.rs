@@ -4,16 +4,16 @@
 
 mod command;
 
-use std::fmt::Display;
+use std::fmt::{self, Display};
 
 pub use command::{Argument, DbDirTest, HintScope, OutboxFlag, quoted};
 use command::{CommandOutbox, SuggestedCommand};
 
 /// A text that may suggest commands. Converting a string gives one without any.
-#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Hint(Vec<HintPart>);
 
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum HintPart {
     Text(String),
     Command(SuggestedCommand),
@@ -93,12 +93,6 @@ impl Hint {
         self
     }
 
-    /// Whether one of its commands acts on the events of a single outbox.
-    #[must_use]
-    pub fn concerns_one_outbox(&self) -> bool {
-        self.0.iter().any(|part| matches!(part, HintPart::Command(command) if command.concerns_one_outbox()))
-    }
-
     /// Separates the prose before its first command from the rest.
     #[must_use]
     pub fn split_prose(mut self) -> (String, Self) {
@@ -123,6 +117,12 @@ impl Hint {
             _ if text.is_empty() => {}
             _ => self.0.push(HintPart::Text(text.to_owned())),
         }
+    }
+}
+
+impl fmt::Debug for Hint {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(out, "Hint({:?})", self.render(&HintScope::default()))
     }
 }
 

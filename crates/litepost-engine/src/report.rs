@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use litepost_core::Seq;
 use litepost_core::pipeline::DeliveryCounters;
 use litepost_store::LaneError;
+use litepost_store::stored_error::serialize_lane_error;
 use serde::Serialize;
 
 /// How a lane's run ended.
@@ -24,7 +25,7 @@ pub enum DrainOutcome {
     /// The destination cannot be used.
     Unavailable {
         /// The destination's error.
-        #[serde(skip)]
+        #[serde(serialize_with = "serialize_lane_error")]
         error: LaneError,
     },
     /// The log has a gap.
@@ -44,7 +45,7 @@ pub enum DrainOutcome {
     /// The outbox file could not be read or written.
     Failed {
         /// Why.
-        #[serde(skip)]
+        #[serde(serialize_with = "serialize_lane_error")]
         error: LaneError,
     },
 }

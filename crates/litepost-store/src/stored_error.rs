@@ -156,6 +156,16 @@ pub fn encode_hint(hint: &Hint) -> String {
     hint.render(&HintScope::default())
 }
 
+/// Serializes a hint as it is stored.
+pub fn serialize_hint<S: serde::Serializer>(hint: &Hint, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.serialize_str(&encode_hint(hint))
+}
+
+/// Serializes a lane's error as it is stored.
+pub fn serialize_lane_error<S: serde::Serializer>(error: &LaneError, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.serialize_str(&error.encode())
+}
+
 /// Recovers the commands in a stored text, so that they can get their reader's scope.
 #[must_use]
 pub fn decode_hint(mut text: &str) -> Hint {

@@ -290,7 +290,7 @@ fn read_schema(path: &Path) -> Result<(SchemaState, bool, String), litepost::Sto
 fn unreadable(path: &Path, key: &str, error: &litepost::StoreError) -> ConfigProblem {
     let (name, message) = (path.display().to_string(), error.to_string());
     let message = if message.contains(&name) { message } else { format!("{name}: {message}") };
-    ConfigProblem::error(key, message).hint(error.hint())
+    ConfigProblem::error(key, message).hint(error.hint().about(name))
 }
 
 /// Flask reads `sqlite:///shop.db` as `instance/shop.db`, so with the same URL a relay watches another file.
@@ -337,7 +337,7 @@ fn inspect_outbox(
         SchemaState::Current(_) if is_copy(outbox) => {
             let error = litepost::StoreError::CopiedFile { path: path.to_owned() };
             if on_copy == OnCopy::Stop {
-                problems.push(ConfigProblem::error(key, error.to_string()).hint(error.hint()));
+                problems.push(ConfigProblem::error(key, error.to_string()).hint(error.hint().about(path.display())));
             }
             "copied".into()
         }

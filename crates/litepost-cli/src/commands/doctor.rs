@@ -99,8 +99,14 @@ impl DoctorReport {
 
 /// Examines everything.
 pub(crate) fn run(command: &DoctorCommand, scope: &mut HintScope) -> Result<(), CommandError> {
-    let mut chart =
-        DoctorReport { scope: scope.clone(), about: "this machine".into(), checks: Vec::new(), configured: Vec::new() };
+    // A script that reads the JSON knows which outboxes it has selected.
+    let report_scope = HintScope { omits_selection: command.json, ..scope.clone() };
+    let mut chart = DoctorReport {
+        scope: report_scope.clone(),
+        about: "this machine".into(),
+        checks: Vec::new(),
+        configured: Vec::new(),
+    };
     clock_of(&mut chart);
     if !platform::has_procfs() {
         let found = "long readers and duplicate SQLite libraries are not checked: that needs Linux's /proc";
@@ -124,7 +130,7 @@ pub(crate) fn run(command: &DoctorCommand, scope: &mut HintScope) -> Result<(), 
     for location in &files {
         chart.about = location.to_string();
         chart.configured = super::locate::routing_at(&outboxes, location);
-        chart.scope = scope.about(location);
+        chart.scope = report_scope.about(location);
         examine(&mut chart, location);
 
         replicas(&mut chart, location, &place);

@@ -260,7 +260,9 @@ fn first_step(outbox: &OutboxFile, successor: &str, usual: Hint) -> Result<Hint,
         own.flat_map(|found| &found.problems).find(|problem| problem.condition() >= DestinationCondition::Paused);
     let describe = |problem| {
         let HealthFinding { summary, cause, next_step, .. } = HealthFinding::of(problem, successor);
-        hint!("{successor}: {}; {next_step}", Hint::join([summary.into(), cause.unwrap_or_default()], ": "))
+        let mut statement = Hint::join([summary.into(), cause.unwrap_or_default()], ": ");
+        statement.edit_texts(|text| *text = harmless(text));
+        hint!("{successor}: {statement}; {next_step}")
     };
     Ok(obstacle.map_or(usual, describe))
 }

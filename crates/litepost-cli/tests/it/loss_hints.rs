@@ -57,6 +57,23 @@ fn lines(project: &Project) -> Vec<i64> {
 }
 
 #[test]
+fn where_and_check_name_the_file_that_their_commands_are_about() {
+    let project = project_with_target("db_dir = 'data'\nretain = '1h'");
+    lose_second_order(&project);
+    enqueue(&project, "lines", "INSERT INTO lines VALUES (3)");
+    project.litepost(&["run", "--until-idle"]);
+    let report = project.good(&["where", "--seq", "3"]);
+    assert!(report.contains("`litepost skip shop.copy --lost --database data/lines.db`"), "{report}");
+
+    project.execute("data/lines.db", &format!("VACUUM INTO '{}'", project.path("copy").display()));
+    for suffix in ["-wal", "-shm"] {
+        let _ = std::fs::remove_file(project.path(&format!("data/lines.db{suffix}")));
+    }
+    std::fs::rename(project.path("copy"), project.path("data/lines.db")).unwrap();
+    assert_eq!(suggested(&project.bad(1, &["check"]), "adopt"), "litepost adopt --database data/lines.db");
+}
+
+#[test]
 fn the_rewind_for_a_db_dir_covers_all_tables() {
     const REWIND: &str = "litepost rewind shop.copy --lost";
     let project = project_with_target("db_dir = 'data'\nretain = '1h'");
@@ -70,6 +87,7 @@ fn the_rewind_for_a_db_dir_covers_all_tables() {
     for selection in [&[][..], &["--db-dir", "data"], &["--database", "data/lines.db"]] {
         reports.push(project.good(&[&["status"], selection].concat()));
     }
+    reports.push(project.litepost(&["run", "--until-idle", "--json"]).stdout);
 
     for report in &reports {
         assert!(report.contains(&format!("`{REWIND}`")) && !report.contains(&format!("{REWIND} ")), "{report}");

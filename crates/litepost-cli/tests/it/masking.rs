@@ -34,6 +34,20 @@ fn a_secret_that_a_program_prints_is_masked() {
 }
 
 #[test]
+fn a_secret_in_a_traceback_is_masked() {
+    let connection = "{ command = ['sh', 'worker.sh'], env = { KEY = '${TOKEN}' } }";
+    let project = project_with_event(&format!("[app.shop.sink.out]\ntype = 'exec'\nconnection = {connection}"));
+    let worker = r#"read -r hello; echo '{"ready": {"protocol": 1}}'
+        read -r batch; echo '{"batch": 1, "outcomes": [{"rejected": "no", "traceback": "login with '$KEY'"}]}'; read -r end"#;
+    project.write("worker.sh", worker);
+    project.write(".env", "TOKEN=Zq\n");
+
+    assert!(!output(&project).contains("Zq"));
+    let stored_errors = project.column::<String>("shop.db", "SELECT error FROM litepost_dead");
+    assert_eq!(stored_errors, ["no\n\nTraceback:\nlogin with ${TOKEN}"]);
+}
+
+#[test]
 fn a_rotated_secret_is_masked() {
     let server = Receiver::start(|head| (if head.contains("/old") { 401 } else { 400 }, head.to_owned()));
     let project = webhook(&format!("http://{}/${{file:token}}", server.address));

@@ -138,6 +138,7 @@ fn a_log_that_was_recreated_and_refilled_is_delivered_from_its_first_event() {
     assert!(project.bad(2, &["run", "--until-idle"]).contains("litepost migrate"));
     let report = project.good(&["migrate"]);
     assert!(report.contains("shop.db: repaired") && report.contains("  lost: the log"), "{report}");
+    assert!(project.good(&["audit", "--json"]).contains(r#""message":"the log"#));
     deliver(&project);
     assert_eq!(applied(&project), (1..=3).chain(100..110).collect::<Vec<_>>());
 }

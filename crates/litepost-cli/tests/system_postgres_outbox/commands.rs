@@ -192,3 +192,12 @@ fn a_url_on_the_command_line_keeps_its_password_and_gets_the_configured_retentio
     shop.configure(&format!("[app.shop]\ndatabase = '{outdated_url}'\nretain = '1d'\n{FILE}"));
     assert_eq!(shop.json(&["prune", "--database", shop.url()])["databases"][0]["pruned"], 0);
 }
+
+#[test]
+fn migrate_reports_the_repair_of_a_link_to_another_schema() {
+    let shop = Shop::start(FILE);
+    shop.sql("ALTER FUNCTION litepost_revoke_credit() SET search_path = elsewhere");
+    assert!(shop.litepost(&["preflight"]).says("litepost_revoke_credit still refers to the former one"));
+    assert!(shop.good(&["migrate"]).contains(": repaired"));
+    shop.good(&["preflight"]);
+}

@@ -152,7 +152,7 @@ impl SuggestedCommand {
     }
 
     /// Whether it acts on one file's events. Others, such as `forget`, concern the configuration, and check less without it.
-    pub(super) fn concerns_one_outbox(&self) -> bool {
+    fn concerns_one_outbox(&self) -> bool {
         let names = ["adopt", "blocked", "dead", "fast-forward", "resume", "retry", "rewind", "skip", "verify"];
         names.contains(&&*self.name) && !self.is_complete() && !self.has_flag(&["--remote"])
     }

@@ -107,7 +107,8 @@ async fn an_event_is_passed_over_only_if_it_is_the_one_that_was_applied() {
         for (order, seq) in [(InOrder, 3), (OutOfOrder, 7)] {
             assert_eq!(deliver(&mut sink, order, seq, true).await, Outcome::Delivered);
             let other = deliver(&mut sink, order, seq, false).await;
-            let told = matches!(&other, Outcome::Unavailable(u) if u.message.contains("[stop: outbox_behind]"));
+            let told =
+                matches!(&other, Outcome::Unavailable(u) if u.stop == Some(litepost_core::StopReason::OutboxBehind));
             assert!(told, "{}: {other:?}", target.kind());
             sink = reconnected(2).await;
         }

@@ -423,7 +423,7 @@ pub enum LedgerProblem {
         /// What is missing.
         cause: String,
         /// How to recover it.
-        #[serde(skip)]
+        #[serde(serialize_with = "crate::stored_error::serialize_hint")]
         remedy: Hint,
     },
 }

@@ -35,7 +35,7 @@ pub struct RepairLoss {
     /// The table that held it.
     pub table: &'static str,
     /// What was lost, and what that means for delivery.
-    #[serde(skip)]
+    #[serde(serialize_with = "litepost_store::stored_error::serialize_hint")]
     pub message: Hint,
 }
 

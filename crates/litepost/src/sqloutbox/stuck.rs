@@ -111,19 +111,23 @@ fn find_stuck_in_log(connection: &Connection, table: &str) -> Result<Vec<StuckSq
 
     let mut statement = connection.prepare(&sql).doing(DOING)?;
     let rows = statement.query_map(params![STATEMENT_KIND, table], |row| {
+        let kind: String = row.get(4)?;
+        // Only a lane's error can suggest commands. An event's is the destination's own text.
+        let decode =
+            |error: String| if kind == "destination" { LaneError::decode(&error) } else { LaneError::new(error) };
         Ok(StuckSqloutboxRow {
             namespace: row.get(0)?,
             seq: row.get(1)?,
             position: Some(Seq(row.get(2)?)),
             destination: row.get(3)?,
-            reason: match row.get::<_, String>(4)?.as_str() {
+            reason: match kind.as_str() {
                 "held" => StuckReason::Held,
                 "lost" => StuckReason::Lost,
                 "destination" => StuckReason::Destination,
                 _ => StuckReason::Rejected,
             },
             attempts: row.get(5)?,
-            error: row.get::<_, Option<String>>(6)?.as_deref().map(LaneError::decode),
+            error: row.get::<_, Option<String>>(6)?.map(decode),
             is_isolated: row.get(7)?,
         })
     });

@@ -92,10 +92,8 @@ pub(super) fn inspect_all(
             let (destination, context) = (destination.clone(), context(destination, &files));
             let renamed = litepost_relay::rename::findings(config, &destination);
             let files = Arc::clone(&files);
-            let scope = scope.clone();
             looks.spawn(async move {
-                let (mut looked, renamed) =
-                    tokio::join!(target(&destination, &context, &files, on_copy, &scope), renamed);
+                let (mut looked, renamed) = tokio::join!(target(&destination, &context, &files, on_copy), renamed);
                 looked.findings.extend(renamed);
                 (at, looked)
             });
@@ -150,7 +148,6 @@ async fn target(
     context: &SinkContext,
     files: &[OutboxFile],
     on_copy: OnCopy,
-    scope: &HintScope,
 ) -> ConnectionReport {
     let patience = Duration::from_millis(u64::try_from(destination.policy.timeout_ms).unwrap_or(0));
     let found = tokio::time::timeout(patience, destination.factory.inspect(context)).await;
@@ -162,9 +159,7 @@ async fn target(
             }
             (true, findings)
         }
-        Ok(Err(why)) => {
-            (false, vec![InspectionFinding::broken(output::harmless(&LaneError::from(why).render(scope)), "")])
-        }
+        Ok(Err(why)) => (false, vec![InspectionFinding::broken(output::harmless(&LaneError::from(why).encode()), "")]),
         Err(_) => {
             let message = format!("no answer within {} ms", patience.as_millis());
             (false, vec![InspectionFinding::broken(message, "check the destination, or raise timeout")])

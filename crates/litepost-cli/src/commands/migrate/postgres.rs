@@ -18,9 +18,8 @@ pub(super) fn migrate(
     let mut repair = RepairReport::default();
     match store.schema_state()? {
         SchemaState::Absent if !outbox.names_schema() => require_no_other_outbox(store)?,
-        SchemaState::Damaged { missing } => repair.recreated.push(missing),
         SchemaState::Newer(version) => return Err(StoreError::SchemaNewer { found: version, known: schema::VERSION }),
-        _ => {}
+        state => repair.recreated.extend(state.missing_object()),
     }
     let versions = store.migrate()?;
 

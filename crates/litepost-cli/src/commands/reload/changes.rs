@@ -63,18 +63,19 @@ pub(super) fn wait_until_applied(
         let mut reason_by_destination = BTreeMap::new();
         let mut is_applying = false;
         pending_changes.retain(|(location, filter, assignment, configs)| {
-            let reason =
-                match location.store().read(|snapshot| read_change_state(snapshot, filter, assignment, configs, scope))
-                {
-                    Ok(FilterChangeState::Applying) => {
-                        is_applying = true;
-                        "a relay has not applied it; reload the relays on other machines too".to_owned()
-                    }
-                    Ok(FilterChangeState::Obstructed(reason)) => reason,
-                    Err(error) if error.is_transient() => error.to_string(),
-                    // The relay waits for an outbox that it cannot use, and reports that itself.
-                    Ok(FilterChangeState::Applied) | Err(_) => return false,
-                };
+            let reason = match location
+                .store()
+                .read(|snapshot| read_change_state(snapshot, filter, assignment, configs, &scope.about(location)))
+            {
+                Ok(FilterChangeState::Applying) => {
+                    is_applying = true;
+                    "a relay has not applied it; reload the relays on other machines too".to_owned()
+                }
+                Ok(FilterChangeState::Obstructed(reason)) => reason,
+                Err(error) if error.is_transient() => error.to_string(),
+                // The relay waits for an outbox that it cannot use, and reports that itself.
+                Ok(FilterChangeState::Applied) | Err(_) => return false,
+            };
             reason_by_destination.insert(filter.destination.clone(), reason);
             true
         });
