@@ -136,12 +136,10 @@ impl From<OperationError> for CommandError {
             OperationError::InvalidHeaders => {
                 return Self::user(format!("--{message}"), "for example --headers '{\"tenant\": \"7\"}'");
             }
-            OperationError::NoDeadLetters => {
-                hint!(
-                    "give IDs, a filter (--destination, --topic, --key, --type, --why, --error-code, --since, \
+            OperationError::NoDeadLetters => hint!(
+                "give IDs, a filter (--destination, --topic, --key, --type, --why, --error-code, --since, \
                  --until) or --all"
-                )
-            }
+            ),
             OperationError::NoEvents | OperationError::ConflictingSelection => {
                 hint!("give their seq, or --topic, --key, --type, --all or --hole")
             }

@@ -18,7 +18,7 @@ use crate::store;
 pub(crate) fn adopt_source_hint() -> Hint {
     hint!(
         "run `litepost adopt`; the file's rows then replace any that the target has under its source name, \
-                                       so a clone needs a name of its own"
+         so a clone needs a name of its own"
     )
 }
 

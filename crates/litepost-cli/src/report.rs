@@ -17,7 +17,7 @@ pub(crate) fn failure(failure: &CommandError, scope: &HintScope) {
     match failure {
         CommandError::Finding | CommandError::BrokenPipe => {}
         CommandError::User { message, hint } | CommandError::Unexpected { message, hint } => {
-            error(message, &hint.render(scope))
+            error(message, &hint.render(scope));
         }
         CommandError::Config(config) | CommandError::Deployment(config) => match &**config {
             ConfigError::Invalid { source_file, problems } => {

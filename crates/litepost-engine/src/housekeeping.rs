@@ -369,7 +369,7 @@ fn warn_of_removed(database: &str, destination: &str, scope: &HintScope) {
             "{}",
             hint!(
                 "{destination} is not in the configuration, and keeps delivered events from being pruned; run \
-             `litepost rename {destination} NEW` if it was renamed, or `litepost forget {destination}` to remove it"
+                 `litepost rename {destination} NEW` if it was renamed, or `litepost forget {destination}` to remove it"
             )
             .render(scope)
         );

@@ -72,7 +72,7 @@ const FENCED_BY_A_COPY: &str = "the destination has seen a newer fencing token t
 fn restored_remedy() -> Hint {
     hint!(
         "Put the original database back, run `litepost adopt` to deliver this copy's pending \
-    events (duplicates are possible), or run `litepost fast-forward` to mark them delivered without sending them"
+         events (duplicates are possible), or run `litepost fast-forward` to mark them delivered without sending them"
     )
 }
 
@@ -181,12 +181,7 @@ impl LaneTask {
         let mut watch = HeartbeatWatch::default();
         // Whether something may have been delivered and not settled when the lane was given up.
         let mut doubt = false;
-        let mut notices = OutageReporter::new(
-            Arc::clone(&self.destination),
-            self.lane.index,
-            self.writer.clone(),
-            self.outbox.hint_scope().clone(),
-        );
+        let mut notices = OutageReporter::new(self);
         let mut last_token = None;
         loop {
             let lease = match self.take_lease(&mut watch).await {
@@ -224,7 +219,7 @@ impl LaneTask {
                     self.count_takeover(&mut report, "lease lost: another relay has taken over");
                 }
                 SessionEnd::Expired(error) => {
-                    self.count_takeover(&mut report, &expiry_message(error).render(self.outbox.hint_scope()))
+                    self.count_takeover(&mut report, &expiry_message(error).render(self.outbox.hint_scope()));
                 }
                 SessionEnd::Elsewhere(error) => {
                     notices.report_unavailable(&lease, &error);

@@ -168,7 +168,7 @@ impl ReaderWorker {
         match message {
             Ok(ReaderRequest::Stop) | Err(RecvTimeoutError::Disconnected) => return false,
             Ok(ReaderRequest::Read { era, reply, .. }) if era != self.era => {
-                drop(reply.send(Err(OutboxError::LogReplaced)))
+                drop(reply.send(Err(OutboxError::LogReplaced)));
             }
             Ok(ReaderRequest::Read { after, fresh, reply, .. }) => self.read(after, fresh, reply),
             Ok(ReaderRequest::Fetch { seqs, era, reply }) => {

@@ -57,25 +57,19 @@ impl Error {
     pub fn hint(&self) -> Hint {
         match self {
             Self::Store(error) => error.hint(),
-            Self::Restored => {
-                hint!(
-                    "put the newer source back, or run `litepost adopt --in-place` to replace the target's rows with this source's"
-                )
-            }
+            Self::Restored => hint!(
+                "put the newer source back, or run `litepost adopt --in-place` to replace the target's rows with this source's"
+            ),
             Self::Source(_) | Self::Target(_) | Self::Obstacles(_) => Hint::default(),
             Self::Spool(_) => hint!("free some space in the temporary directory, or set TMPDIR"),
-            Self::Unfit { column, .. } if column.is_empty() => {
-                hint!(
-                    "correct the row, or change what has refused it in the target, such as an index or the database's encoding; \
+            Self::Unfit { column, .. } if column.is_empty() => hint!(
+                "correct the row, or change what has refused it in the target, such as an index or the database's encoding; \
                  replication then resumes"
-                )
-            }
-            Self::Unfit { .. } => {
-                hint!(
-                    "correct the row, or change the column's type: in the target if the application created the table, otherwise \
+            ),
+            Self::Unfit { .. } => hint!(
+                "correct the row, or change the column's type: in the target if the application created the table, otherwise \
                  with --type or `types`; replication then resumes; --dry-run lists the values that do not fit their types"
-                )
-            }
+            ),
             Self::Refused { hint, .. } => hint.clone(),
         }
     }

@@ -7,6 +7,11 @@ use std::path::PathBuf;
 
 use litepost_core::{Hint, Seq, hint};
 
+const CORRUPT_HINT: &str =
+    "run `PRAGMA integrity_check` and restore a backup; see https://sqlite.org/howtocorrupt.html";
+const LOCKED_HINT: &str =
+    "wait for that session, such as a migration or VACUUM FULL, or find it in pg_locks and end it";
+
 /// Why a store operation failed. See [`StoreError::hint`].
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -305,13 +310,11 @@ impl StoreError {
             }
             Self::Postponed { .. } => crate::operations::postponement::next_step(),
             Self::NotMigrated | Self::StaleLink { .. } => hint!("run `litepost migrate`"),
-            Self::OutboxInOtherSchema { .. } => {
-                hint!(
-                    "to use that outbox, append its parameter to `database` in litepost's configuration (with & if the URL has a ? \
+            Self::OutboxInOtherSchema { .. } => hint!(
+                "to use that outbox, append its parameter to `database` in litepost's configuration (with & if the URL has a ? \
                  already), and not to a variable that the application shares; for a separate, empty outbox, migrate with its schema in \
                  the URL, as in ?schema=public"
-                )
-            }
+            ),
             Self::SchemaOlder { .. } => {
                 hint!("upgrade any litepost library older than 0.1.2, then run `litepost migrate`")
             }
@@ -326,50 +329,38 @@ impl StoreError {
             Self::UnknownDestination { .. } => {
                 hint!("check the name (app.name), or start the relay once to register a new destination")
             }
-            Self::LaneHeld { .. } => {
-                hint!(
-                    "allow more time with --wait, stop that relay, or take the lane with --force (in-flight events may be \
+            Self::LaneHeld { .. } => hint!(
+                "allow more time with --wait, stop that relay, or take the lane with --force (in-flight events may be \
                  duplicated)"
-                )
-            }
+            ),
             Self::Refused { way_out, .. } => way_out.clone(),
-            Self::EventMissing { .. } => {
-                hint!(
-                    "run `litepost verify` to list the missing events; they were deleted by bypassing litepost's triggers"
-                )
-            }
+            Self::EventMissing { .. } => hint!(
+                "run `litepost verify` to list the missing events; they were deleted by bypassing litepost's triggers"
+            ),
             Self::CursorBack { .. } => hint!("report this as a bug; nothing was written"),
             Self::ServerChanged => hint!("a running relay resumes by itself; otherwise try again"),
-            Self::Restored { .. } => {
-                hint!(
-                    "put the original database back, run `litepost adopt` to deliver this copy's pending events \
+            Self::Restored { .. } => hint!(
+                "put the original database back, run `litepost adopt` to deliver this copy's pending events \
                  (duplicates are possible), or run `litepost fast-forward` to mark them delivered without sending \
                  them"
-                )
-            }
-            Self::CopiedFile { .. } => {
-                hint!(
-                    "put the original database back, or stop its relay and use this copy: run `litepost adopt` to deliver \
+            ),
+            Self::CopiedFile { .. } => hint!(
+                "put the original database back, or stop its relay and use this copy: run `litepost adopt` to deliver \
                  the pending events (duplicates are possible), or `litepost fast-forward` to mark them delivered \
                  without sending them; `on_copy` in the configuration decides this beforehand"
-                )
-            }
+            ),
             Self::NotThere { .. } => hint!("give a position in that range, or omit it to use the end of the log"),
             Self::BadSetting { .. } => hint!("correct the setting"),
             Self::Busy { .. } => hint!("end the long-running transaction in the other program, then retry"),
             Self::DiskFull { .. } => hint!("free disk space; no events are lost, and the relay resumes automatically"),
             Self::ReadOnly { .. } => hint!("check the permissions of the file and of its directory"),
             Self::Io { .. } => hint!("check the disk and the system log"),
-            Self::Corrupt { .. } => {
-                hint!("run `PRAGMA integrity_check` and restore a backup; see https://sqlite.org/howtocorrupt.html")
-            }
+            Self::Corrupt { .. } => CORRUPT_HINT.into(),
             Self::Sqlite { .. } => hint!("see https://sqlite.org/rescode.html for the code"),
             Self::Unavailable { .. } => {
                 hint!("check the database URL, and that the server is running and accepts writes")
             }
-            Self::Locked { .. } => {
-                hint!("wait for that session, such as a migration or VACUUM FULL, or find it in pg_locks and end it")
-            }
+            Self::Locked { .. } => LOCKED_HINT.into(),
             Self::Server { .. } => hint!("check the role's privileges and the server's log"),
         }
     }

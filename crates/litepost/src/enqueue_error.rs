@@ -178,24 +178,20 @@ impl EnqueueError {
             Self::Full { .. } | Self::FullOfBytes { .. } => {
                 hint!("slow down or shed load; check `litepost status` for a destination that is down")
             }
-            Self::DuplicateVersion => {
-                hint!(
-                    "reload the aggregate and retry the transaction with the next version, or let litepost assign the \
+            Self::DuplicateVersion => hint!(
+                "reload the aggregate and retry the transaction with the next version, or let litepost assign the \
                  version"
-                )
-            }
+            ),
             Self::BadVersion => hint!("set .key(…) and count versions from 1"),
             Self::BadTopic | Self::ReservedTopic => hint!("give the event a topic such as \"orders\""),
             Self::BadPayload => hint!("serialise the value before it is enqueued"),
             Self::BadHeaders => hint!("pass headers as name and value pairs"),
             Self::Refused { .. } => hint!("see docs/write-events/sql-contract.md for what each column accepts"),
             Self::NoTransaction => hint!("roll back and retry the whole business transaction"),
-            Self::NotMigrated => {
-                hint!(
-                    "run `litepost migrate`, or litepost::schema::migrate; if the outbox is in another PostgreSQL schema, add \
+            Self::NotMigrated => hint!(
+                "run `litepost migrate`, or litepost::schema::migrate; if the outbox is in another PostgreSQL schema, add \
                  that to the connection's search_path instead"
-                )
-            }
+            ),
             Self::CancelNotMigrated => hint!("upgrade every relay, then run `litepost migrate`"),
             Self::TooBig => hint!("store the body elsewhere and send a reference to it"),
             Self::DiskFull => hint!("free disk space, then retry the whole business transaction"),
@@ -213,12 +209,10 @@ impl EnqueueError {
             Self::Corrupt { .. } => {
                 hint!("run `PRAGMA integrity_check` and restore a backup; see https://sqlite.org/howtocorrupt.html")
             }
-            Self::NotSynced { .. } => {
-                hint!(
-                    "check the disk and the system log; before retrying, check whether the event exists (by its id, if \
+            Self::NotSynced { .. } => hint!(
+                "check the disk and the system log; before retrying, check whether the event exists (by its id, if \
                  you set one)"
-                )
-            }
+            ),
             Self::WriterStopped => hint!("look up the event by its id before enqueueing it again"),
             Self::Sqlite { .. } => hint!("see https://sqlite.org/rescode.html for the code"),
             Self::Postgres { .. } if self.is_transient() => hint!("roll back and retry the whole business transaction"),

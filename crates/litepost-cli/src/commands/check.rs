@@ -274,7 +274,7 @@ fn too_many_dead(file: &OutboxFile, problems: &mut Vec<ConfigProblem>) {
                 format!("{name} has {} in {}, max_dead is {most}", output::count(dead, "dead letter"), file.location);
             problems.push(ConfigProblem::warning(key, message).hint(hint!(
                 "run `litepost dead list --destination {name}`, then replay or discard them; delivery \
-                         continues"
+                 continues"
             )));
         }
     }

@@ -253,7 +253,7 @@ fn destinations(chart: &mut DoctorReport, place: &OutboxSelection) {
                 Severity::Warning => CheckLevel::Warning,
                 Severity::Error => CheckLevel::Error,
             };
-            chart.add("delivery", level, finding.statement(), &harmless(&finding.next_step));
+            chart.add("delivery", level, finding.statement(), harmless(&finding.next_step));
         }
     }
 }
@@ -387,7 +387,7 @@ fn delivery(chart: &mut DoctorReport, snapshot: &dyn Snapshot) -> Result<(), lit
             "a copy of another outbox, so delivery is stopped",
             hint!(
                 "run `litepost adopt` to deliver its pending events (duplicates are possible), or `litepost \
-             fast-forward` to mark them delivered without sending them"
+                 fast-forward` to mark them delivered without sending them"
             ),
         );
     }

@@ -130,17 +130,9 @@ pub(crate) fn run(command: &MigrateCommand, scope: &mut HintScope) -> Result<(),
         let limit = command.max_pending.or(configured.map(|policy| PendingLimit(policy.max_pending)));
         let bytes: Vec<_> =
             byte_limits.iter().filter(|of| of.0 == location).map(|(_, limit, bytes)| (*limit, *bytes)).collect();
-        match one(
-            command,
-            &location,
-            limit,
-            &bytes,
-            location.file().and_then(|path| declared.get(path)),
-            is_database,
-            scope,
-        )
-        .map_err(|failure| failure.about(&location))
-        {
+        let declaration = location.file().and_then(|path| declared.get(path));
+        let result = one(command, &location, limit, &bytes, declaration, is_database, scope);
+        match result.map_err(|failure| failure.about(&location)) {
             Ok(done) => {
                 crate::copies::warn_if_copy(&location, || {
                     crate::places::on_copy_of(&location, command.place.config.as_deref())

@@ -341,7 +341,7 @@ fn print_statements(out: &mut BufferedStdout, statements: &[String]) -> Result<(
 impl From<Error> for CommandError {
     fn from(error: Error) -> Self {
         let message = harmless(&error.to_string());
-        let hint = error.hint().to_owned();
+        let hint = error.hint();
         match error {
             Error::Store(error) => error.into(),
             Error::Target(outage) if outage.kind == UnavailableKind::Busy => Self::user(

@@ -52,8 +52,7 @@ impl SourceRow {
                 HealthProblem::NoRelay { .. } => {
                     let next_step =
                         hint!("start `litepost replicate` or `litepost run`; a new process reaches each file in turn");
-                    finding =
-                        HealthFinding::warning(problem.kind(), "replication is not running".into(), next_step.into());
+                    finding = HealthFinding::warning(problem.kind(), "replication is not running".into(), next_step);
                 }
                 HealthProblem::Unavailable { .. } => finding.next_step = "it is retried automatically".into(),
                 HealthProblem::Copied => finding.next_step = adopt_source_hint().only_for(&database),

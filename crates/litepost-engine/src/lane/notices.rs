@@ -73,12 +73,12 @@ pub(crate) struct OutageReporter {
 }
 
 impl OutageReporter {
-    pub(super) fn new(destination: Arc<str>, lane: u32, writer: WriterHandle, hint_scope: HintScope) -> Self {
+    pub(super) fn new(task: &super::LaneTask) -> Self {
         Self {
-            destination,
-            lane,
-            writer,
-            hint_scope,
+            destination: Arc::clone(&task.destination),
+            lane: task.lane.index,
+            writer: task.writer.clone(),
+            hint_scope: task.outbox.hint_scope().clone(),
             outage: None,
             stored_health: None,
             stored_pause_end: None,

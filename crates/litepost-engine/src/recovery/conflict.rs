@@ -230,7 +230,7 @@ fn unknown_adoption_error(context: &SinkContext, epoch: i64, reason: StopReason)
     );
     let remedy = hint!(
         "Bring back the database that was adopted, or run `litepost adopt` to continue with this one; events that may \
-        have been applied then become dead letters"
+         have been applied then become dead letters"
     );
     Unavailable::stopped(reason, &cause, remedy)
 }
@@ -254,7 +254,7 @@ fn newer_lanes_error(context: &SinkContext, generation: i64) -> Unavailable {
     );
     let remedy = hint!(
         "If another relay changed the lanes, this relay will pick up the change. If the outbox was restored from a \
-        backup, run `litepost adopt` or `litepost fast-forward`"
+         backup, run `litepost adopt` or `litepost fast-forward`"
     );
     Unavailable::stopped(StopReason::NewerLanes, &cause, remedy)
 }

@@ -182,7 +182,7 @@ impl Sink for SecretMasker<Box<dyn Sink>> {
             for outcome in &mut outcomes {
                 match outcome {
                     Outcome::Rejected(Rejection { message, traceback, .. }) => {
-                        std::iter::once(message).chain(traceback).for_each(|text| self.mask(text))
+                        std::iter::once(message).chain(traceback).for_each(|text| self.mask(text));
                     }
                     Outcome::Unavailable(error) => error.edit_texts(|text| self.mask(text)),
                     Outcome::Delivered | Outcome::Deferred => {}

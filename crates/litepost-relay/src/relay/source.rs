@@ -173,7 +173,7 @@ async fn drain_old_queue(
         for report in lanes.reports().iter_mut().filter(late) {
             let error = hint!(
                 "{rows} rows of {namespace} in sqloutbox's queue cannot be imported; run `litepost verify` for \
-                     details"
+                 details"
             );
             report.drained = DrainOutcome::Failed { error: LaneError::new(error) };
         }

@@ -130,12 +130,8 @@ impl OpenRequest {
         log.keep_pages(READER_CACHE_KIB)?;
         log.set_default_source(config.tenant.as_deref());
 
-        let outbox: Arc<dyn Outbox> = Arc::new(SqliteOutbox {
-            store: SqliteStore::new(path),
-            file: Arc::clone(&file),
-            notifier,
-            hint_scope: config.hint_scope.clone(),
-        });
+        let (store, hint_scope) = (SqliteStore::new(path), config.hint_scope.clone());
+        let outbox: Arc<dyn Outbox> = Arc::new(SqliteOutbox { store, file: Arc::clone(&file), notifier, hint_scope });
         let lanes = SqliteLanes {
             change_capture,
             sqloutbox_queue,

@@ -37,7 +37,7 @@ pub(super) fn require_settled(
         };
         return Err(LaneError::new(hint!(
             "the destination's former writer_class {problem}; restore writer_class, run \
-                 `litepost run --until-idle`, then change the type; to accept duplicates instead, delete {}",
+             `litepost run --until-idle`, then change the type; to accept duplicates instead, delete {}",
             journal_path.display()
         )));
     }

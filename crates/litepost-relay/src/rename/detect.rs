@@ -130,7 +130,7 @@ impl RenameDetector {
                 "if both use the same database, make sure that {from} has nothing pending, then run {}; otherwise run \
                  `litepost forget --reapply {..} {..}`",
                 self.rename_command(&from, &self.name),
-                [Argument::Value(from.to_string())],
+                [Argument::Value(from.clone())],
                 self.config_flag
             );
             return Ok(Some(InspectionFinding::broken(message, hint)));
@@ -173,7 +173,7 @@ impl RenameDetector {
                 let hint = hint!(
                     "if it was renamed, run {}; to apply them again, run `litepost forget --reapply {..} {..}`",
                     self.rename_command(from, to),
-                    [Argument::Value(from.to_string())],
+                    [Argument::Value(from.clone())],
                     self.config_flag
                 );
                 return Ok(Some(InspectionFinding::broken(message, hint)));

@@ -198,7 +198,7 @@ pub fn require_finished(connection: &Connection) -> Result<(), Error> {
         message: format!("the cutover would lose change events: {}", unfinished_work.join("; ")),
         hint: hint!(
             "wait until `litepost status` no longer reports this, or run `litepost run --until-idle`; request any snapshot that \
-               its log advises, and then cut over; `litepost migrate --remove-changes` gives these events up"
+             its log advises, and then cut over; `litepost migrate --remove-changes` gives these events up"
         ),
     })
 }

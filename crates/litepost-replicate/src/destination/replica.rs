@@ -115,6 +115,7 @@ impl SqlReplica {
 
     /// Converts a failed write into an error that names its cause: a row, a statement or another writer.
     fn explain_failure(&mut self, WriteFailure { fault, row }: WriteFailure) -> Error {
+        let row = row.map(|table_and_key| *table_and_key);
         match (fault, row) {
             (StepFault::Rejected { code, message, context }, Some((table, key))) => {
                 let column =

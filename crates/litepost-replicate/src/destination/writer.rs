@@ -24,7 +24,7 @@ pub(super) const ROW_TOO_BIG_CODE: &str = "SQLITE_TOOBIG";
 /// A failure, with the table and key of the row that caused it if that is known.
 pub(super) struct WriteFailure {
     pub(super) fault: StepFault,
-    pub(super) row: Option<(String, String)>,
+    pub(super) row: Option<Box<(String, String)>>,
 }
 
 impl From<StepFault> for WriteFailure {
@@ -195,7 +195,7 @@ impl TargetWriter {
             // The connection is dropped next, which has the same effect.
             let _ = session.rollback();
         }
-        Err(WriteFailure { fault, row })
+        Err(WriteFailure { fault, row: row.map(Box::new) })
     }
 
     /// Repeats the statements in a transaction that is never committed, and bisects the one that fails with `code`.

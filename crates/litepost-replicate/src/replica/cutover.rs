@@ -118,7 +118,7 @@ impl Replication {
         if self.target.kind() == "postgres" {
             match target.require_sequences(&shape.schema.sequences(source)?) {
                 Err(Error::Refused { message, hint }) => {
-                    obstacles.push(Obstacle::new(message, hint.render(&HintScope::default())))
+                    obstacles.push(Obstacle::new(message, hint.render(&HintScope::default())));
                 }
                 result => result?,
             }

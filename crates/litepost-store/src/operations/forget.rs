@@ -201,7 +201,7 @@ fn require_no_pending_replays(
                 format!("event {} is a replayed dead letter that {destination} has not received", replay.seq),
                 hint!(
                     "configure the destination again, with other topics or tables, until it has delivered its replays; or mark them \
-                 with `litepost skip`, after which `forget` deletes them without a dead letter"
+                     with `litepost skip`, after which `forget` deletes them without a dead letter"
                 ),
             ));
         }

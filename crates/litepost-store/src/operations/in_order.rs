@@ -287,7 +287,7 @@ fn refuse_empty_selection<T>(snapshot: &dyn Snapshot, request: InOrderReplayRequ
             format!("{destination} has no held key or topic that this replay can release"),
             hint!(
                 "give --key or --topic for one that is paused or in doubt, and omit --in-order for dead letters that hold \
-             nothing; `litepost blocked` lists the held ones"
+                 nothing; `litepost blocked` lists the held ones"
             ),
         ));
     }

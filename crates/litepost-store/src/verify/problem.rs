@@ -281,70 +281,52 @@ impl VerifyProblem {
     #[must_use]
     pub fn hint(&self) -> Hint {
         match self {
-            Self::Damaged { .. } => {
-                hint!(
-                    "stop every program that uses the file, then restore a backup or salvage the data with `sqlite3 FILE \
+            Self::Damaged { .. } => hint!(
+                "stop every program that uses the file, then restore a backup or salvage the data with `sqlite3 FILE \
                  .recover`; one cause is a torn backup, copied while the database was in use; see \
                  https://sqlite.org/howtocorrupt.html"
-                )
-            }
-            Self::Hole { .. } | Self::PrunedTooFar { .. } => {
-                hint!(
-                    "enqueue the events again from your application data; delivery stops at the gap; litepost's triggers were \
+            ),
+            Self::Hole { .. } | Self::PrunedTooFar { .. } => hint!(
+                "enqueue the events again from your application data; delivery stops at the gap; litepost's triggers were \
                  bypassed to delete them, or this is a torn backup, copied while the database was in use"
-                )
-            }
-            Self::BehindCursor { .. } | Self::ReceiptBeyondLog { .. } => {
-                hint!(
-                    "put the original database back, run `litepost adopt` to deliver this copy's pending events \
+            ),
+            Self::BehindCursor { .. } | Self::ReceiptBeyondLog { .. } => hint!(
+                "put the original database back, run `litepost adopt` to deliver this copy's pending events \
                  (duplicates are possible), or run `litepost fast-forward` to mark them delivered without sending \
                  them"
-                )
-            }
+            ),
             Self::NotConserved { .. }
             | Self::DeadLettersDiffer { .. }
             | Self::LineDiffers { .. }
             | Self::TopicsDiffer { .. }
             | Self::TopicLettersDiffer { .. }
-            | Self::TopicOverdrawn { .. } => {
-                hint!(
-                    "restore a backup, or compare the destination with the log; litepost's state tables were modified \
+            | Self::TopicOverdrawn { .. } => hint!(
+                "restore a backup, or compare the destination with the log; litepost's state tables were modified \
                  externally, or this is a torn backup, copied while the database was in use"
-                )
-            }
-            Self::ImportedReceiptDiffers { .. } => {
-                hint!(
-                    "restore a backup; litepost's state tables were modified externally, or this is a torn backup, but \
+            ),
+            Self::ImportedReceiptDiffers { .. } => hint!(
+                "restore a backup; litepost's state tables were modified externally, or this is a torn backup, but \
                  these receipts do not affect delivery"
-                )
-            }
-            Self::DeliveredWaits { .. } => {
-                hint!(
-                    "delete the row from outbox_queue if the destination already has it; otherwise the relay will deliver \
+            ),
+            Self::DeliveredWaits { .. } => hint!(
+                "delete the row from outbox_queue if the destination already has it; otherwise the relay will deliver \
                  it"
-                )
-            }
-            Self::ReceiptDiffers { .. } => {
-                hint!(
-                    "compare the events with the destination and restore a backup; the triggers were bypassed, the database \
+            ),
+            Self::ReceiptDiffers { .. } => hint!(
+                "compare the events with the destination and restore a backup; the triggers were bypassed, the database \
                  is damaged, or this is a torn backup, copied while the database was in use"
-                )
-            }
-            Self::VersionTwice { .. } => {
-                hint!(
-                    "compare the events with the aggregate; the triggers were bypassed, two outboxes were merged, or this is \
+            ),
+            Self::VersionTwice { .. } => hint!(
+                "compare the events with the aggregate; the triggers were bypassed, two outboxes were merged, or this is \
                  a torn backup"
-                )
-            }
+            ),
             Self::VersionForgotten { .. } => {
                 hint!("restore the missing rows of litepost_version, using the highest version of each key in the log")
             }
-            Self::DeadLetterStray { .. } => {
-                hint!(
-                    "compare the database with a backup; it may have been restored, merged with another, or torn by \
+            Self::DeadLetterStray { .. } => hint!(
+                "compare the database with a backup; it may have been restored, merged with another, or torn by \
                  copying it while in use"
-                )
-            }
+            ),
             Self::SchemaMissing { .. } | Self::GuardDiffers { .. } => {
                 hint!("run `litepost migrate` to repair it; the log is unprotected until then")
             }
@@ -476,25 +458,21 @@ impl LedgerProblem {
             Self::Unreachable { .. } => {
                 hint!("check the destination and its connection settings, or omit --remote to skip this check")
             }
-            Self::LogBehind { .. } | Self::AnotherEvent { .. } => {
-                hint!(
-                    "put the original database back, run `litepost adopt` to deliver this copy's pending events (those \
+            Self::LogBehind { .. } | Self::AnotherEvent { .. } => hint!(
+                "put the original database back, run `litepost adopt` to deliver this copy's pending events (those \
                  that a SQL destination may have applied become dead letters with the code may_be_applied; other \
                  destinations may get duplicates), or run `litepost fast-forward` to mark them delivered without \
                  sending them"
-                )
-            }
+            ),
             Self::TargetBehind { .. } => hint!(
                 "restore the destination's data, run `litepost rewind {destination} --lost` to apply the missing events again, \
                  or run `litepost skip {destination} --lost` to continue without them"
             ),
             Self::DataLost { remedy, .. } => remedy.clone(),
-            Self::UnknownEpoch { .. } => {
-                hint!(
-                    "bring back the database that was adopted, or start the relay and run `litepost adopt` when the destination \
+            Self::UnknownEpoch { .. } => hint!(
+                "bring back the database that was adopted, or start the relay and run `litepost adopt` when the destination \
                  has stopped"
-                )
-            }
+            ),
             Self::NewerLease { .. } => {
                 hint!("stop the other copy's relay; to continue with this one, run `litepost adopt`")
             }

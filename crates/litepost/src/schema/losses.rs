@@ -132,7 +132,7 @@ const CURSORS: LossRule = LossRule {
     message: |_| {
         hint!(
             "the cursors. Restart the relay. Events in the log are delivered again, except those that a \
-              destination's ledger records"
+             destination's ledger records"
         )
     },
 };
@@ -150,7 +150,7 @@ const BLOCKED: LossRule = LossRule {
     message: |count| {
         hint!(
             "the state of {count} waiting events. Their destinations read the log again, so events may be repeated. A \
-              SQL destination that has passed one of them stops until you run `litepost adopt`"
+             SQL destination that has passed one of them stops until you run `litepost adopt`"
         )
     },
 };

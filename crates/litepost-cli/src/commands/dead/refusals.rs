@@ -19,7 +19,7 @@ const IDS_MAX: usize = 100;
 fn in_doubt_hint() -> Hint {
     hint!(
         "check the destination's data for each dead letter in `litepost dead list --error-code may_be_applied`, \
-    discard those that it has, and then replay all the others by their IDs, in one command"
+         discard those that it has, and then replay all the others by their IDs, in one command"
     )
 }
 
@@ -87,7 +87,9 @@ impl Refusals {
             .collect();
 
         let last_error = errors.pop();
-        errors.iter().for_each(|error| report::failure(error, scope));
+        for error in &errors {
+            report::failure(error, scope);
+        }
         last_error.map_or(Ok(()), Err)
     }
 }

@@ -296,13 +296,8 @@ impl LineEnqueuer<'_> {
     /// Reads one line into the batch, if there is one.
     fn next(&mut self, input: &mut LineReader, bar: &ProgressBar, scope: &HintScope) -> Result<ParsedInput, BadLine> {
         let number = self.totals.lines + 1;
-        let bad = |why: String, hint: Hint| BadLine {
-            number,
-            why,
-            hint: hint.to_owned(),
-            exit: |m, h| CommandError::user(m, h),
-            doubt: None,
-        };
+        let bad =
+            |why: String, hint: Hint| BadLine { number, why, hint, exit: |m, h| CommandError::user(m, h), doubt: None };
         let read = input.read().map_err(|error| BadLine {
             exit: |m, h| CommandError::unexpected(m, h),
             ..bad(format!("the input cannot be read: {error}"), hint!("check the file and the disk"))

@@ -100,7 +100,9 @@ pub(super) fn run(
 
     let undrained_outboxes: Vec<_> = results.iter().filter_map(|replica| replica.result.undrained_outbox()).collect();
     if !undrained_outboxes.is_empty() {
-        undrained_outboxes.into_iter().for_each(|outbox| report_undelivered_events(outbox, scope));
+        for outbox in undrained_outboxes {
+            report_undelivered_events(outbox, scope);
+        }
         return Err(CommandError::Finding);
     }
 

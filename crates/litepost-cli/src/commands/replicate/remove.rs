@@ -64,7 +64,9 @@ pub(super) fn run(command: &ReplicateCommand, scope: &mut HintScope) -> Result<(
 
     // The caller prints the failure that is returned.
     let last_failure = failures.pop();
-    failures.iter().for_each(|failure| report::failure(failure, scope));
+    for failure in &failures {
+        report::failure(failure, scope);
+    }
     last_failure.map_or(Ok(()), Err)
 }
 

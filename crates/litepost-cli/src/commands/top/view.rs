@@ -268,7 +268,9 @@ pub(super) mod tests {
             }];
             fresh.note(HealthProblem::Paused(fresh.paused.clone()));
             let mut rows = vec![audit, webhook, warehouse, fresh];
-            rows.iter_mut().for_each(|row| row.describe(&litepost_core::HintScope::default()));
+            for row in &mut rows {
+                row.describe(&litepost_core::HintScope::default());
+            }
             screen.take(ScreenInput::Looked { rows: Ok(rows), at: Duration::from_secs(at) });
         }
         screen.selected = 1;

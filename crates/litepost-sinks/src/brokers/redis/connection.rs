@@ -395,7 +395,7 @@ async fn is_the_log_s(settings: &Settings, context: &SinkContext, seq: i64, id: 
         ),
         hint!(
             "Put the original back, or run `litepost adopt` to deliver this copy's pending events (duplicates are \
-         possible). Add --in-place if the outbox was restored in place"
+             possible). Add --in-place if the outbox was restored in place"
         ),
     ))
 }

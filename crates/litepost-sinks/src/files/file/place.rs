@@ -175,7 +175,7 @@ impl FilePosition {
                 "{path} was moved, compressed or truncated during a write of {line_count} lines at byte {offset}, so they may or may not \
                  be in the rotated file"
             ),
-            &format!(
+            hint!(
                 "Move an uncompressed copy of that file to {recovery_path}, or delete {journal_path} to accept repeated lines"
             ),
         )
