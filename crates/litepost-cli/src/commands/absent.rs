@@ -22,7 +22,7 @@ pub(crate) struct AnyArguments {
 pub(crate) mod top {
     pub(crate) use super::AnyArguments as TopCommand;
 
-    pub(crate) fn run(_: &TopCommand) -> Result<(), super::CommandError> {
+    pub(crate) fn run(_: &TopCommand, _: &mut litepost_core::HintScope) -> Result<(), super::CommandError> {
         Err(super::missing_feature_error("litepost top", "top"))
     }
 }
@@ -35,7 +35,7 @@ pub(crate) mod torture {
     pub(crate) fn run(_: &TortureCommand) -> Result<(), super::CommandError> {
         // Its faults need `prlimit` and `/proc`.
         if !cfg!(target_os = "linux") {
-            let hint = hint!("run `litepost demo` for a short crash test");
+            let hint = litepost_core::hint!("run `litepost demo` for a short crash test");
             return Err(super::CommandError::user("litepost torture is only available on Linux", hint));
         }
         Err(super::missing_feature_error("litepost torture", "torture"))

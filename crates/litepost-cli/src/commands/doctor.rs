@@ -99,8 +99,9 @@ impl DoctorReport {
 
 /// Examines everything.
 pub(crate) fn run(command: &DoctorCommand, scope: &mut HintScope) -> Result<(), CommandError> {
+    let place = command.place.load(LoadPurpose::Look, scope)?;
     // A script that reads the JSON knows which outboxes it has selected.
-    let report_scope = HintScope { omits_selection: command.json, ..scope.clone() };
+    let report_scope = HintScope { omits_selection: command.json, ..place.scope.clone() };
     let mut chart = DoctorReport {
         scope: report_scope.clone(),
         about: "this machine".into(),
@@ -112,7 +113,6 @@ pub(crate) fn run(command: &DoctorCommand, scope: &mut HintScope) -> Result<(), 
         let found = "long readers and duplicate SQLite libraries are not checked: that needs Linux's /proc";
         chart.add("processes", CheckLevel::Fine, found, "");
     }
-    let place = command.place.load(LoadPurpose::Look, scope)?;
     if let Some(config) = place.config() {
         chart.about = "the configuration".into();
         for warning in &config.warnings {

@@ -228,7 +228,7 @@ mod system {
                 let to = splits()[*step].clone();
                 match change(&file, &to) {
                     Ok(()) => split = to,
-                    Err(StoreError::Refused { .. }) => {
+                    Err(StoreError::Refused { .. } | StoreError::Postponed { .. }) => {
                         prop_assert!(split.ordering != to.ordering || split.priority != to.priority, "refused for nothing");
                         let waits: i64 = open(&file.path)
                             .query_row("SELECT count(*) FROM litepost_blocked WHERE state = 'held'", [], |row| row.get(0))
