@@ -349,14 +349,14 @@ fn verify(file: &OutboxLocation) {
 
 fn print_report(done: &RunReport, command: &RunCommand, scope: &HintScope) -> Result<(), CommandError> {
     if command.json {
-        let mut document = serde_json::json!(done);
-        for (index, lane) in done.lanes.iter().enumerate() {
-            if let DrainOutcome::Unavailable { error } | DrainOutcome::Failed { error } = &lane.drained {
+        let mut lanes = done.lanes.clone();
+        for lane in &mut lanes {
+            if let DrainOutcome::Unavailable { error } | DrainOutcome::Failed { error } = &mut lane.drained {
                 let scope = lane.file.as_ref().map_or_else(|| scope.clone(), |file| scope.about(file.display()));
-                document["lanes"][index]["error"] = error.render(&scope).into();
+                *error = litepost_store::LaneError::new(error.render(&scope));
             }
         }
-        output::json(&document)?;
+        output::json(&RunReport { lanes })?;
     } else {
         // Not on stdout, which may belong to a destination of type `stdout`.
         // The counts of a final drain would omit what was delivered before it.
