@@ -34,3 +34,6 @@ export class Retry extends Error {
 
 /** A service that the handler needs is down: delivery pauses, and no attempt is counted. */
 export class Unavailable extends Error {}
+
+/** Thrown by `event.progress` in a job that was asked to stop. Let it end the job, which is then `cancelled`. */
+export class Cancelled extends Error {}

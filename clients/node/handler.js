@@ -1,7 +1,7 @@
 "use strict";
 // The errors that a function of a `handler` destination can throw, and the program that calls it.
 
-const { OUTCOME } = require("./lib/handler-result.js");
+const { OUTCOME, outcomeOf } = require("./lib/handler-result.js");
 
 const DAY_MS = 86_400_000;
 
@@ -33,9 +33,26 @@ class Retry extends Error {
   }
 }
 
+class Cancelled extends Error {
+  name = "Cancelled";
+  [OUTCOME] = "cancelled";
+
+  constructor(message = "the job was asked to stop") {
+    super(message);
+  }
+
+  /**
+   * The handler's process throws this error, and the application may bundle its own copy of the class.
+   * @param {unknown} value
+   */
+  static [Symbol.hasInstance](value) {
+    return outcomeOf(value) === "cancelled";
+  }
+}
+
 /** The relay's entry point. */
 function serve() {
   return require("./lib/handler-host.js").serve();
 }
 
-module.exports = { Permanent, Retry, Unavailable, serve };
+module.exports = { Cancelled, Permanent, Retry, Unavailable, serve };

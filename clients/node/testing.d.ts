@@ -1,8 +1,9 @@
 import type { Event } from "./handler.js";
-import type { Database, Result } from "./index.js";
+import type { Database, PgClient, PgPool, Result } from "./index.js";
 
 /** An event as it is stored in the log. */
 export interface StoredEvent {
+  /** On PostgreSQL, this is provisional until a relay has moved the event to the log. */
   seq: number;
   id: string;
   topic: string;
@@ -23,7 +24,10 @@ export interface StoredEvent {
 }
 
 /** Returns the events in the log, oldest first. */
-export function readEvents<Db extends Database>(db: Db, filter?: { topic?: string }): Result<Db, StoredEvent[]>;
+export function readEvents<Db extends Database | PgClient | PgPool>(
+  db: Db,
+  filter?: { topic?: string },
+): Result<Db, StoredEvent[]>;
 
 /**
  * Calls `handler` once for each pending event whose topic matches `topic`, in which `*` matches any characters. That includes
@@ -31,12 +35,15 @@ export function readEvents<Db extends Database>(db: Db, filter?: { topic?: strin
  *
  * An error is thrown to the caller, and leaves its event pending unless it is `Permanent`. Throws `DeliverRefused` for a
  * database that a relay has used.
+ *
+ * With a jobs object, it tracks jobs and skips cancelled ones. The hook of a `Permanent` failure runs in the next call for
+ * the job's topic.
  */
 export function deliver<Payload = unknown>(
-  db: Database,
+  db: Database | PgClient | PgPool,
   handler: (event: Event<Payload>) => unknown,
   options?: { topic?: string; now?: Date | number },
 ): Promise<StoredEvent[]>;
 
-/** Deletes all events and key versions. Throws `ResetRefused` for a database that a relay has used. */
+/** Deletes all events, key versions and job statuses in SQLite. Throws `ResetRefused` for a database that a relay has used. */
 export function reset<Db extends Database>(db: Db): Result<Db, void>;

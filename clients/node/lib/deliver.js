@@ -1,58 +1,50 @@
 // Runs pending events through a handler in an application's tests.
-// Handled events are recorded in litepost_meta, so the records are rolled back with a transaction and deleted by a reset.
 "use strict";
 
 const util = require("node:util");
-const { run } = require("./drivers.js");
-const { LitepostError } = require("./errors.js");
-const { checkResult, finishWork, outcomeOf } = require("./handler-result.js");
-const { servingHandler } = require("./jobs.js");
+const { Cancelled } = require("../handler.js");
+const { TrackedAttempt } = require("./deliver-jobs.js");
+const { readRecords, recordHandled, recordPendingHook } = require("./deliver-records.js");
+const { checkResult, describe, finishWork, outcomeOf } = require("./handler-result.js");
+const { DEAD_TOPIC, TRACK_TEXT, withCall } = require("./job-tracking.js");
+const { IS_JOBS, hookedJobs, servingHandler } = require("./jobs.js");
 const { readEvents } = require("./testing.js");
 const { checkOptions, text } = require("./values.js");
 
 /** @typedef {import("../testing.js").StoredEvent} StoredEvent */
+/** @typedef {(event: any) => unknown} Handler */
 
 // How often the handler's own events are followed. A task that always schedules itself again has no end.
 const ROUNDS_MAX = 1000;
 
 /**
- * The positions of the events that are handled or cancelled.
- * @returns {import("./drivers.js").Steps<Set<number>>}
+ * @param {Handler} handler
+ * @param {StoredEvent} event
  */
-function* done() {
-  if ((yield { sql: "SELECT 1 FROM main.litepost_cursor LIMIT 1", args: [] }).length > 0) {
-    const hint = "give each test that runs a relay a new database";
-    throw new LitepostError("DeliverRefused", "a relay has used this database", hint);
-  }
-  const handled = "SELECT value AS seq FROM main.litepost_meta WHERE name GLOB 'tested:*'";
-  const marks = yield { sql: "SELECT 1 FROM main.sqlite_master WHERE name = 'litepost_relay_cancelled'", args: [] };
-  const sql = marks.length > 0 ? `${handled} UNION SELECT seq FROM main.litepost_relay_cancelled` : handled;
-  return new Set((yield { sql, args: [] }).map((row) => Number(row.seq)));
-}
-
-/**
- * @param {number} seq
- * @returns {import("./drivers.js").Steps<void>}
- */
-function* markDone(seq) {
-  yield { atomic: [`INSERT INTO main.litepost_meta (name, value) VALUES ('tested:${seq}', '${seq}')`] };
+function hasHook(handler, event) {
+  return event.topic !== DEAD_TOPIC && hookedJobs(handler).includes(event.type);
 }
 
 /**
  * The events that a relay would deliver by `now`, scheduled ones last.
  * @param {unknown} db
+ * @param {Handler} handler
  * @param {RegExp} topics
  * @param {number} now
  * @returns {Promise<StoredEvent[]>}
  */
-async function pending(db, topics, now) {
-  const [skipped, present] = [await run(db, done()), Date.now()];
+async function pending(db, handler, topics, now) {
+  const records = await readRecords(db);
+  const present = Date.now();
   const due = (/** @type {StoredEvent} */ event) => Number(event.deliverAfter ?? 0);
   const hasExpired = (/** @type {StoredEvent} */ event) =>
     Number(event.expiresAt) > 0 && Number(event.expiresAt) <= Math.max(present, due(event));
-  return (await readEvents(db))
-    .filter((event) => topics.test(event.topic) && !event.topic.startsWith("$litepost."))
-    .filter((event) => !skipped.has(event.seq) && due(event) <= now && !hasExpired(event))
+
+  const events = (await readEvents(db)).filter(({ topic }) => topics.test(topic) && !topic.startsWith("$litepost."));
+  const hookEvents = events.filter((job) => hasHook(handler, job)).flatMap((job) => records.hookEvent(job) ?? []);
+  return events
+    .filter((event) => !records.isHandled(event) && !event.cancelled && due(event) <= now && !hasExpired(event))
+    .concat(hookEvents)
     .sort((a, b) => Math.max(present, due(a)) - Math.max(present, due(b)));
 }
 
@@ -68,18 +60,53 @@ function versionOf({ version }) {
 /**
  * The argument that a relay would pass.
  * @param {StoredEvent} stored
+ * @param {(value: unknown) => void} [progress] only for a tracked job
  * @returns {import("../handler.js").Event}
  */
-function handlerEvent({ id, seq, topic, key, type, source, ...stored }) {
+function handlerEvent({ id, seq, topic, key, type, source, ...stored }, progress) {
   const payload = stored.json === undefined ? stored.payload : structuredClone(stored.json);
   const [headers, version] = [stored.headers ?? {}, versionOf(stored)];
   const event = { id, seq, topic, key, type, payload, headers, version, source, createdAt: Number(stored.createdAt) };
-  return Object.defineProperties(event, { attempt: { value: 1 }, signal: { value: new AbortController().signal } });
+  const { signal } = new AbortController();
+  return withCall(event, 1, () => signal, progress);
+}
+
+/**
+ * Calls the handler and records the outcome. False if the event is a tracked job that must not run.
+ * @param {unknown} db
+ * @param {Handler} handler
+ * @param {StoredEvent} event
+ * @returns {Promise<boolean>}
+ */
+async function deliverEvent(db, handler, event) {
+  const isTracked = IS_JOBS in handler && JSON.stringify(event.headers).includes(TRACK_TEXT);
+  const attempt = isTracked ? new TrackedAttempt(db, event.id) : undefined;
+  if (attempt && !(await attempt.claim())) {
+    await recordHandled(db, event);
+    return false;
+  }
+
+  let result;
+  try {
+    result = await finishWork(handler(handlerEvent(event, attempt?.progress)));
+    checkResult(result);
+  } catch (error) {
+    const isCancelled = (await attempt?.fail(error)) === "cancelled";
+    const isDead = !isCancelled && outcomeOf(error) === "permanent";
+    if (isCancelled || isDead) await recordHandled(db, event);
+    if (isDead && hasHook(handler, event)) await recordPendingHook(db, event, describe(error));
+    if (isCancelled && error instanceof Cancelled) return true;
+    throw error;
+  }
+
+  await attempt?.succeed(result);
+  await recordHandled(db, event);
+  return true;
 }
 
 /**
  * @param {unknown} db
- * @param {(event: any) => unknown} handler
+ * @param {Handler} handler
  * @param {{ topic?: string, now?: Date | number }} [options]
  * @returns {Promise<StoredEvent[]>}
  */
@@ -91,8 +118,9 @@ async function deliver(db, handler, options = {}) {
   if (Number.isNaN(Number(options.now ?? 0))) throw new TypeError("now must be a Date or epoch milliseconds");
   const parts = text(options.topic ?? "*", "topic").split("*");
   const topics = new RegExp(`^${parts.map((part) => part.replace(/[\\^$.+?()[\]{}|]/g, "\\$&")).join(".*")}$`, "s");
-  const read = () => pending(db, topics, Math.max(Number(options.now ?? 0), Date.now()));
   const serve = servingHandler(handler);
+  const read = () => pending(db, serve, topics, Math.max(Number(options.now ?? 0), Date.now()));
+
   const delivered = [];
   let events = await read();
   for (let rounds = events.length + ROUNDS_MAX; events.length > 0; events = await read()) {
@@ -100,14 +128,7 @@ async function deliver(db, handler, options = {}) {
     for (const [at, event] of events.entries()) {
       // An earlier call may have cancelled a scheduled event, or enqueued one that precedes it.
       if (at > 0 && Number(event.deliverAfter ?? 0) > Date.now()) break;
-      try {
-        checkResult(await finishWork(serve(handlerEvent(event))));
-      } catch (error) {
-        if (outcomeOf(error) === "permanent") await run(db, markDone(event.seq));
-        throw error;
-      }
-      await run(db, markDone(event.seq));
-      delivered.push(event);
+      if (await deliverEvent(db, serve, event)) delivered.push(event);
     }
   }
   return delivered;

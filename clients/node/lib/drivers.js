@@ -3,7 +3,7 @@
 "use strict";
 
 const { LitepostError, translate } = require("./errors.js");
-const { isPostgres } = require("./postgres.js");
+const { isPostgres, runDirectly } = require("./postgres.js");
 
 /** @typedef {Record<string, any>} Row */
 /** @typedef {{ sql: string, args: unknown[], reuse?: boolean }} Query With `reuse`, its statement stays prepared. */
@@ -28,8 +28,7 @@ const prepared = new WeakMap();
  * @returns {T | Promise<T>}
  */
 function run(db, steps) {
-  if (isPostgres(db))
-    throw new TypeError("this function supports only SQLite; pg has enqueue, cancel, claim and migrate");
+  if (isPostgres(db)) throw new TypeError("this function supports only SQLite");
   if (isLibsql(db)) return runAsync(db, steps);
   if (typeof db?.prepare !== "function" || typeof (db.inTransaction ?? db.isTransaction) !== "boolean") {
     throw new TypeError(
@@ -38,6 +37,41 @@ function run(db, steps) {
     );
   }
   return runSync(db, steps);
+}
+
+/**
+ * As `run`, but also for a client or pool of pg. The steps need no transaction, and yield only queries.
+ * @template T
+ * @param {unknown} db
+ * @param {Steps<T>} steps
+ * @returns {T | Promise<T>}
+ */
+function runOnEitherStore(db, steps) {
+  return isPostgres(db) ? runDirectly(db, steps) : run(db, steps);
+}
+
+/**
+ * Runs one statement on either store. better-sqlite3 requires that it returns rows.
+ * @param {unknown} db
+ * @param {string} sql
+ * @param {unknown[]} args
+ * @returns {Row[] | Promise<Row[]>}
+ */
+function query(db, sql, ...args) {
+  /** @returns {Steps<Row[]>} */
+  function* steps() {
+    return yield { sql, args, reuse: true };
+  }
+  return runOnEitherStore(db, steps());
+}
+
+/**
+ * What precedes a table's name. On SQLite, a temporary table could shadow an unqualified one.
+ * @param {unknown} db
+ * @returns {string}
+ */
+function tablePrefix(db) {
+  return isPostgres(db) ? "" : "main.";
 }
 
 /**
@@ -174,4 +208,4 @@ async function atomicAsync(db, statements) {
   }
 }
 
-module.exports = { requireTransaction, run };
+module.exports = { query, requireTransaction, run, runOnEitherStore, tablePrefix };

@@ -4,6 +4,7 @@
 
 const { requireTransaction, run } = require("./drivers.js");
 const { LitepostError } = require("./errors.js");
+const { TRACK_TEXT } = require("./job-tracking.js");
 const postgres = require("./postgres.js");
 const { statement, target } = require("./statement.js");
 const values = require("./values.js");
@@ -24,6 +25,9 @@ const OPTIONS = {
   expiresAt: ["expires_at", values.time],
   id: ["id", values.text],
 };
+
+// PostgreSQL's indexes of tracked jobs omit a longer id, and an outbox can move there from SQLite.
+const TRACKED_ID_BYTES_MAX = 200;
 
 const NEXT_VERSION = "(SELECT coalesce(max(version), 0) + 1 FROM main.litepost_version WHERE topic = ? AND key = ?)";
 
@@ -49,7 +53,17 @@ function eventRow(topic, payload, options = {}) {
   }
   // A format 1 file would drop the second event with an empty key as a duplicate.
   if (row.dedup_key === "") delete row.dedup_key;
+  if (row.id !== undefined) checkTrackedId(row);
   return row;
+}
+
+/** @param {EventRow} row */
+function checkTrackedId({ id, headers = "" }) {
+  const bytes = Buffer.byteLength(String(id));
+  if (bytes <= TRACKED_ID_BYTES_MAX || !String(headers).includes(TRACK_TEXT)) return;
+
+  const message = `a tracked job's id may have at most ${TRACKED_ID_BYTES_MAX} bytes, and this one has ${bytes}`;
+  throw new LitepostError("EventRefused", message, "pass a shorter id, or none");
 }
 
 /**

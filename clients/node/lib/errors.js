@@ -1,6 +1,8 @@
 // The package's error class, and its mapping from what the triggers raise. No message contains a payload value.
 "use strict";
 
+const MISSING_TABLE = /no such table: (?:main\.)?(\w+)$|relation "(\w+)" does not exist/;
+
 class LitepostError extends Error {
   /**
    * @param {import("../index.js").ErrorCode} code
@@ -24,11 +26,17 @@ class LitepostError extends Error {
 function translate(cause) {
   // Not `instanceof Error`: under Jest, a driver's errors come from another realm.
   const message = String(Object(cause).message);
-  if (/no such table: (main\.)?litepost_(outbox|version|cursor)$/.test(message)) {
-    const hint = "call migrate(db), or run `litepost migrate --database FILE`";
+  const [, inSqlite, inPostgres] = MISSING_TABLE.exec(message) ?? [];
+  const missingTable = inSqlite ?? inPostgres ?? "";
+  if (/^litepost_(outbox|version|cursor|log)$/.test(missingTable)) {
+    const hint = `call migrate(db), or run \`litepost migrate --database ${inSqlite ? "FILE" : "URL"}\``;
     return new LitepostError("NotMigrated", "the database lacks litepost's tables", hint, { cause });
   }
-  if (/no such table: (main\.)?litepost_relay_cancel$|relation "litepost_relay_cancel" does not exist/.test(message)) {
+  if (missingTable.startsWith("litepost_relay_job") || missingTable === "litepost_aside") {
+    const hint = "call migrate(db), or run `litepost migrate`";
+    return new LitepostError("NotMigrated", "the database lacks the tables of tracked jobs", hint, { cause });
+  }
+  if (missingTable === "litepost_relay_cancel") {
     const hint = "upgrade every relay, then call migrate(db) or run `litepost migrate`";
     const problem = "the database has no litepost_relay_cancel table; nothing was cancelled";
     return new LitepostError("NotMigrated", problem, hint, { cause });

@@ -1,18 +1,26 @@
 "use strict";
 // What the result of a handler means. Every caller that discards a result passes it through here first.
 
-const { types } = require("node:util");
+const { inspect, types } = require("node:util");
 
 // Identifies the errors even if the application bundles its own copy of this package.
 const OUTCOME = Symbol.for("litepost.outcome");
+const MESSAGE_CHARS_MAX = 2000;
 
 /**
- * The outcome that a `Permanent`, `Retry` or `Unavailable` asks for.
+ * The outcome that a `Permanent`, `Retry`, `Unavailable` or `Cancelled` asks for.
  * @param {any} error
  * @returns {string | undefined}
  */
 function outcomeOf(error) {
   return error?.[OUTCOME];
+}
+
+/** @param {unknown} error */
+function describe(error) {
+  const text = error instanceof Error ? `${error.name}: ${error.message}` : inspect(error);
+  // The relay refuses unpaired surrogates.
+  return text.slice(0, MESSAGE_CHARS_MAX).toWellFormed();
 }
 
 /**
@@ -70,4 +78,4 @@ function promisesIn(array) {
   return promises;
 }
 
-module.exports = { OUTCOME, checkResult, finishWork, outcomeOf };
+module.exports = { OUTCOME, checkResult, describe, finishWork, outcomeOf };

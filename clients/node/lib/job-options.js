@@ -29,20 +29,30 @@ function checkRetry(name, retry) {
 }
 
 /**
+ * @param {string} setting
+ * @param {string[]} listed
+ * @param {string[]} names those of all jobs
+ */
+function requireJobs(setting, listed, names) {
+  if (!Array.isArray(listed)) throw new TypeError(`${setting} must be an array of the jobs' names`);
+  const unknown = listed.filter((name) => !names.includes(name));
+  if (unknown.length > 0) {
+    throw new TypeError(`${setting} names the unknown job ${unknown[0]}; the jobs are ${names.join(", ")}`);
+  }
+}
+
+/**
  * The options of the jobs that have any, by name.
  * @param {{ retry?: Record<string, Retry | undefined>, unique?: string[] }} settings
  * @param {string[]} names those of all jobs
  * @returns {Map<string, Options>}
  */
 function optionsByJob({ retry = {}, unique = [] }, names) {
-  if (!Array.isArray(unique)) throw new TypeError("unique must be an array of the jobs' names");
   if (typeof retry !== "object" || retry === null || Array.isArray(retry)) {
     throw new TypeError("retry must be an object whose keys are the jobs' names");
   }
-  const unknown = [...Object.keys(retry), ...unique].filter((name) => !names.includes(name));
-  if (unknown.length > 0) {
-    throw new TypeError(`retry or unique names the unknown job ${unknown[0]}; the jobs are ${names.join(", ")}`);
-  }
+  requireJobs("retry", Object.keys(retry), names);
+  requireJobs("unique", unique, names);
 
   /** @type {Map<string, Options>} */
   const options = new Map();
@@ -90,4 +100,4 @@ function reportOptions(event, options) {
   Reflect.get(globalThis, REPORT_OPTIONS)?.(event, forAttempt);
 }
 
-module.exports = { REPORT_OPTIONS, optionsByJob, reportOptions };
+module.exports = { REPORT_OPTIONS, optionsByJob, reportOptions, requireJobs };

@@ -4,10 +4,11 @@
 const { PRODUCER_OBJECTS, minProducerQuery, requireContract } = require("./compatibility.js");
 const { run } = require("./drivers.js");
 const { LitepostError } = require("./errors.js");
-const postgres = require("./postgres.js");
+const { isPostgres } = require("./postgres.js");
+const postgres = require("./postgres-migrate.js");
 const { warnOnce } = require("./values.js");
 
-/** @type {{ version: number, install: string[], upgrade: Record<string, string[]> }} */
+/** @type {{ version: number, install: string[], upgrade: Record<string, string[]>, jobs: string[] }} */
 const schema = require("../schema.json");
 
 /** @typedef {import("../index.js").Migrated} Migrated */
@@ -18,8 +19,12 @@ const schema = require("../schema.json");
  * @returns {string[]}
  */
 function created(statements) {
-  return statements.flatMap((statement) => /^CREATE \w+ (\w+)/.exec(statement)?.[1] ?? []);
+  return statements.flatMap((statement) => /^CREATE \w+ (?:IF NOT EXISTS )?(\w+)/.exec(statement)?.[1] ?? []);
 }
+
+// The objects of tracked jobs belong to no version, so a schema without them is sound.
+const JOB_OBJECTS = created(schema.jobs);
+const NAMES = { sql: "SELECT lower(name) AS name FROM main.sqlite_master", args: [] };
 
 /**
  * The statements that bring `version` up to date.
@@ -28,7 +33,7 @@ function created(statements) {
  */
 function pending(version) {
   if (version === null) return schema.install;
-  return schema.upgrade[version] ?? [];
+  return [...(schema.upgrade[version] ?? []), ...schema.jobs];
 }
 
 /**
@@ -45,9 +50,8 @@ function damaged(problem) {
  * @returns {import("./drivers.js").Steps<number | null>}
  */
 function* installedVersion() {
-  const names = { sql: "SELECT lower(name) AS name FROM main.sqlite_master", args: [] };
   const all = created(schema.install);
-  const found = (yield names).map((row) => row.name).filter((name) => all.includes(name));
+  const found = (yield NAMES).map((row) => row.name).filter((name) => all.includes(name));
   if (found.length === 0) return null;
   if (!found.includes("litepost_schema")) {
     const hint = "run `litepost migrate --database FILE` to repair litepost's tables, or rename an object of your own";
@@ -72,7 +76,7 @@ function* installedVersion() {
     return version;
   }
   // Listed again, because another process may have upgraded the schema before the version was read.
-  const present = [...(yield names).map((row) => row.name), ...created(pending(version))];
+  const present = [...(yield NAMES).map((row) => row.name), ...created(pending(version))];
   const missing = all.find((name) => !present.includes(name));
   if (missing !== undefined) throw damaged(`${missing} is missing`);
   const settings = (yield { sql: "SELECT name FROM main.litepost_meta", args: [] }).map((row) => row.name);
@@ -82,7 +86,7 @@ function* installedVersion() {
 }
 
 /** @returns {import("./drivers.js").Steps<Migrated>} */
-function* steps() {
+function* upgrade() {
   const to = schema.version;
   const from = yield* installedVersion();
   // An up-to-date database needs no write lock.
@@ -99,6 +103,17 @@ function* steps() {
   return { from, to };
 }
 
+/** @returns {import("./drivers.js").Steps<Migrated>} */
+function* steps() {
+  const migrated = yield* upgrade();
+  // A newer schema may have replaced the objects of tracked jobs.
+  if (migrated.to > schema.version) return migrated;
+
+  const present = (yield NAMES).map((row) => row.name);
+  if (!JOB_OBJECTS.every((name) => present.includes(name))) yield { atomic: schema.jobs };
+  return migrated;
+}
+
 /**
  * @param {unknown} db
  * @param {unknown} [options] there are none, but other functions take a `schema`
@@ -112,7 +127,7 @@ function migrate(db, options = undefined) {
     warnOnce(`migrate ${names}`, `migrate takes no options, and ignores ${names}; ${advice}`);
   }
 
-  return postgres.isPostgres(db) ? postgres.migrate(db) : run(db, steps());
+  return isPostgres(db) ? postgres.migrate(db) : run(db, steps());
 }
 
 const tables = created(schema.install.filter((statement) => statement.startsWith("CREATE TABLE ")));

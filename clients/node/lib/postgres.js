@@ -2,9 +2,6 @@
 // The caller's transaction is never committed or rolled back, and a refused event leaves it usable.
 "use strict";
 
-const fs = require("node:fs");
-const path = require("node:path");
-const { PRODUCER_OBJECTS, minProducerQuery, requireContract } = require("./compatibility.js");
 const { LitepostError, translate } = require("./errors.js");
 const otherSchemas = require("./other-schemas.js");
 const statements = require("./statement.js");
@@ -13,12 +10,10 @@ const { integer } = require("./values.js");
 /** @typedef {{ text: string, values?: unknown[] }} Statement */
 /** @typedef {Record<string, string | null>} Row */
 
-const VERSION = 2;
 const NO_ACTIVE_TRANSACTION = "25P01";
 
 const ENQUEUE = `SELECT event_id, event_version FROM litepost_enqueue($1::text, $2::bytea, $3::boolean, $4::text,
   $5::text, $6::text, $7::bigint, $8::boolean, $9::text, $10::text, $11::bigint, $12::bigint, $13::text)`;
-const CANCEL = "INSERT INTO litepost_relay_cancel (id, topic, dedup_key) VALUES ($1, $2, $3) RETURNING 1 AS cancelled";
 
 /** @type {Record<string, string>} The columns of the outbox that are not text. */
 const CASTS = {
@@ -28,11 +23,6 @@ const CASTS = {
   deliver_after: "::bigint",
   expires_at: "::bigint",
 };
-
-const SCHEMA = "(SELECT oid FROM pg_namespace WHERE nspname = current_schema())";
-const OBJECTS = `SELECT relname AS name FROM pg_class WHERE relnamespace = ${SCHEMA} AND starts_with(relname, 'litepost_')
-  UNION SELECT proname FROM pg_proc WHERE pronamespace = ${SCHEMA} AND starts_with(proname, 'litepost_')
-  UNION SELECT tgname FROM pg_trigger WHERE tgrelid = to_regclass('litepost_outbox') AND tgenabled <> 'D'`;
 
 // Every value arrives as text, whatever type parsers the application has set.
 const TEXT = { getTypeParser: () => String };
@@ -159,33 +149,52 @@ async function enqueue(client, event) {
 }
 
 /**
- * @param {any} client
- * @param {() => (string | null)[]} columns Called here, so that invalid arguments reject the promise.
- * @returns {Promise<boolean>}
+ * Passes each query of `steps`, which has `?` for its values, to `execute`.
+ * @template T
+ * @param {import("./drivers.js").Steps<T>} steps
+ * @param {(statement: Statement) => Promise<Row[]>} execute
+ * @returns {Promise<T>}
  */
-async function cancel(client, columns) {
-  return (await write(client, "cancel", () => ({ text: CANCEL, values: columns() }))).length > 0;
+async function runSteps(steps, execute) {
+  let step = steps.next();
+  while (!step.done) {
+    const { sql, args } = /** @type {{ sql: string, args: unknown[] }} */ (step.value);
+    const text = sql.split("?").reduce((head, part, at) => `${head}$${at}${part}`);
+    step = await execute({ text, values: args }).then(
+      (rows) => steps.next(rows),
+      (error) => steps.throw(error),
+    );
+  }
+  return step.value;
 }
 
 /**
- * Runs each query of `steps`, which has `?` for its values, in the caller's transaction.
+ * Runs each query of `steps` in the caller's transaction.
  * @template T
  * @param {any} client
  * @param {string} operation
  * @param {import("./drivers.js").Steps<T>} steps
  * @returns {Promise<T>}
  */
-async function run(client, operation, steps) {
-  let step = steps.next();
-  while (!step.done) {
-    const { sql, args } = /** @type {{ sql: string, args: unknown[] }} */ (step.value);
-    const text = sql.split("?").reduce((head, part, at) => `${head}$${at}${part}`);
-    step = await write(client, operation, () => ({ text, values: args })).then(
-      (rows) => steps.next(rows),
-      (error) => steps.throw(error),
-    );
-  }
-  return step.value;
+function run(client, operation, steps) {
+  return runSteps(steps, (statement) => write(client, operation, () => statement));
+}
+
+/**
+ * Runs each query of `steps` on a client or a pool, with no savepoint and whether or not a transaction is open.
+ * @template T
+ * @param {any} db
+ * @param {import("./drivers.js").Steps<T>} steps
+ * @returns {Promise<T>}
+ */
+function runDirectly(db, steps) {
+  return runSteps(steps, async (statement) => {
+    try {
+      return (await db.query({ ...statement, types: TEXT })).rows;
+    } catch (cause) {
+      throw translate(cause);
+    }
+  });
 }
 
 /**
@@ -220,116 +229,4 @@ async function write(client, operation, statement) {
   }
 }
 
-/**
- * @param {any} client
- * @param {string} text
- * @returns {Promise<Row[]>}
- */
-async function select(client, text) {
-  return (await client.query({ text, types: TEXT })).rows;
-}
-
-/**
- * The names of the objects that `sql` creates, as far as a producer can check them.
- * @param {string} sql
- * @returns {string[]}
- */
-function created(sql) {
-  const matches = sql.matchAll(/^CREATE (?:OR REPLACE )?(?:TABLE|VIEW|SEQUENCE|FUNCTION) (\w+)/gm);
-  return [...Array.from(matches, (match) => match[1]), "litepost_outbox_insert"];
-}
-
-/**
- * The offset in `script` of the migrations that follow `version`.
- * @param {string} script
- * @param {number} version
- * @returns {number}
- */
-function upgradeStart(script, version) {
-  return version < VERSION ? script.indexOf(`-- Migration ${version + 1}:`) : script.length;
-}
-
-/**
- * Returns the version of a complete schema, or null if there is none.
- * @param {any} client
- * @param {string} script
- * @returns {Promise<number | null>}
- */
-async function installedVersion(client, script) {
-  let present = (await select(client, OBJECTS)).map((row) => row.name);
-  const found = created(script).find((name) => present.includes(name));
-  if (found === undefined) return null;
-  if (found === "litepost_outbox_insert") {
-    // The trigger belongs to an outbox later in search_path. A new one would take over its producers.
-    const outboxes = await select(client, otherSchemas.OUTBOXES);
-    if (outboxes.length > 0) throw otherSchemas.migrationError(outboxes);
-  }
-  const hint = "run `litepost migrate --database URL` to repair litepost's tables, or rename an object of your own";
-  if (!present.includes("litepost_schema")) {
-    throw new LitepostError("ForeignObject", `the database has ${found} but no litepost_schema table`, hint);
-  }
-  const [latest] = await select(client, "SELECT max(version) AS version FROM litepost_schema");
-  const version = Number(latest.version);
-  if (version > VERSION) {
-    const query = minProducerQuery("litepost_meta", version);
-    requireContract(version, VERSION, present.includes("litepost_meta") ? await select(client, query) : []);
-  }
-  const required = version > VERSION ? PRODUCER_OBJECTS : created(script.slice(0, upgradeStart(script, version)));
-  // Another process may have upgraded the schema before the version was read.
-  if (required.some((name) => !present.includes(name))) {
-    present = (await select(client, OBJECTS)).map((row) => row.name);
-  }
-  const missing = version >= 1 ? required.find((name) => !present.includes(name)) : "the version in litepost_schema";
-  if (missing === undefined) return version;
-  throw new LitepostError("SchemaDamaged", `the litepost schema is incomplete: ${missing} is missing`, hint);
-}
-
-/**
- * Opens a savepoint, or a transaction if the client has none. Returns the statements that commit and undo it.
- * @param {any} client
- * @returns {Promise<[string, string]>}
- */
-async function begin(client) {
-  // Older versions of pg do not report the status; there, the server refuses the savepoint.
-  if (client.getTransactionStatus?.() !== "I") {
-    try {
-      await client.query("SAVEPOINT litepost");
-      return ["RELEASE SAVEPOINT litepost", "ROLLBACK TO SAVEPOINT litepost; RELEASE SAVEPOINT litepost"];
-    } catch (error) {
-      if (Object(error).code !== NO_ACTIVE_TRANSACTION) throw error;
-    }
-  }
-  // The check that follows the lock must see what the previous holder has committed.
-  await client.query("BEGIN ISOLATION LEVEL READ COMMITTED");
-  return ["COMMIT", "ROLLBACK"];
-}
-
-/**
- * @param {any} db
- * @returns {Promise<import("../index.js").Migrated>}
- */
-async function migrate(db) {
-  if (isPool(db)) {
-    const client = await db.connect();
-    return migrate(client).finally(() => client.release());
-  }
-  const script = fs.readFileSync(path.join(__dirname, "../postgres.sql"), "utf8");
-  const [commit, undo] = await begin(db);
-  try {
-    let from = await installedVersion(db, script);
-    if ((from ?? 0) < VERSION) {
-      // The litepost program takes the same lock.
-      await db.query("SELECT pg_advisory_xact_lock(1819308916, 0)");
-      from = await installedVersion(db, script);
-    }
-    if ((from ?? 0) < VERSION) await db.query(script.slice(upgradeStart(script, from ?? 0)));
-    if (from === null) otherSchemas.warnOfSecondOutbox(await select(db, otherSchemas.OUTBOXES));
-    await db.query(commit);
-    return { from, to: Math.max(from ?? 0, VERSION) };
-  } catch (error) {
-    await db.query(undo).catch(() => {});
-    throw error;
-  }
-}
-
-module.exports = { cancel, enqueue, insertStatement, isPostgres, migrate, run };
+module.exports = { NO_ACTIVE_TRANSACTION, TEXT, enqueue, insertStatement, isPool, isPostgres, run, runDirectly };

@@ -1,12 +1,25 @@
 // Reads and deletes events in an application's tests. A reset leaves every trigger in place.
 "use strict";
 
-const { run } = require("./drivers.js");
+const { run, runOnEitherStore } = require("./drivers.js");
 const { LitepostError } = require("./errors.js");
 const { parseJson } = require("./json-numbers.js");
-const { checkOptions, integer, text } = require("./values.js");
+const { isPostgres } = require("./postgres.js");
+const { checkOptions, integer, storedTime, text } = require("./values.js");
 
 /** @typedef {import("../testing.js").StoredEvent} StoredEvent */
+/** @typedef {import("./drivers.js").Row} Row */
+
+const PLAIN_COLUMNS =
+  "id, topic, key, type, headers, version, dedup_key, source, created_at, deliver_after, expires_at";
+const LOG_COLUMNS = `seq, encode(payload, 'hex') AS payload, is_binary, ${PLAIN_COLUMNS},
+  seq IN (SELECT seq FROM litepost_relay_scheduled JOIN litepost_relay_cancelled USING (arrival)) AS cancelled`;
+// An event in the intake has no position yet. It gets the one that a relay would assign now.
+const POSTGRES_EVENTS = `SELECT * FROM (SELECT ${LOG_COLUMNS} FROM litepost_log
+    UNION ALL SELECT (SELECT seq FROM litepost_head) + row_number() OVER (ORDER BY arrival),
+      encode(CASE WHEN is_binary THEN payload::bytea ELSE convert_to(payload, 'UTF8') END, 'hex'), is_binary,
+      ${PLAIN_COLUMNS}, arrival IN (SELECT arrival FROM litepost_relay_cancelled) FROM litepost_outbox) events
+  WHERE topic = coalesce(?, topic) ORDER BY seq`;
 
 /**
  * @param {unknown} payload
@@ -21,19 +34,7 @@ function parsed(payload) {
 }
 
 /**
- * As in the SQL contract, a number's size gives its unit.
- * @param {number} stored
- * @returns {Date}
- */
-function storedTime(stored) {
-  if (stored >= 1e9 && stored < 1e11) return new Date(stored * 1000);
-  if (stored >= 1.2e15 && stored < 4e15) return new Date(stored / 1e3);
-  if (stored >= 1.2e18 && stored < 4e18) return new Date(stored / 1e6);
-  return new Date(stored);
-}
-
-/**
- * @param {import("./drivers.js").Row} row
+ * @param {Row} row
  * @returns {StoredEvent}
  */
 function storedEvent(row) {
@@ -57,6 +58,33 @@ function storedEvent(row) {
 }
 
 /**
+ * @param {string | null} topic
+ * @returns {import("./drivers.js").Steps<Row[]>}
+ */
+function* sqliteRows(topic) {
+  const marks = yield { sql: "SELECT 1 FROM main.sqlite_master WHERE name = 'litepost_relay_cancelled'", args: [] };
+  const cancelled = marks.length > 0 ? "seq IN (SELECT seq FROM main.litepost_relay_cancelled)" : "0";
+  return yield {
+    sql: `SELECT seq, id, topic, key, type, payload, headers, CAST(version AS TEXT) AS version, dedup_key, source,
+      created_at, deliver_after, expires_at, ${cancelled} AS cancelled
+      FROM main.litepost_outbox WHERE topic = coalesce(?, topic) ORDER BY seq`,
+    args: [topic],
+  };
+}
+
+/**
+ * The rows in the form that SQLite gives them.
+ * @param {string | null} topic
+ * @returns {import("./drivers.js").Steps<Row[]>}
+ */
+function* postgresRows(topic) {
+  return (yield { sql: POSTGRES_EVENTS, args: [topic] }).map((row) => {
+    const bytes = Buffer.from(row.payload, "hex");
+    return { ...row, payload: row.is_binary === "t" ? bytes : bytes.toString(), cancelled: row.cancelled === "t" };
+  });
+}
+
+/**
  * @param {unknown} db
  * @param {{ topic?: string }} [filter]
  * @returns {StoredEvent[] | Promise<StoredEvent[]>}
@@ -65,17 +93,11 @@ function readEvents(db, filter = {}) {
   /** @returns {import("./drivers.js").Steps<StoredEvent[]>} */
   function* steps() {
     checkOptions(filter, ["topic"]);
-    const marks = yield { sql: "SELECT 1 FROM main.sqlite_master WHERE name = 'litepost_relay_cancelled'", args: [] };
-    const cancelled = marks.length > 0 ? "seq IN (SELECT seq FROM main.litepost_relay_cancelled)" : "0";
-    const rows = yield {
-      sql: `SELECT seq, id, topic, key, type, payload, headers, CAST(version AS TEXT) AS version, dedup_key, source,
-        created_at, deliver_after, expires_at, ${cancelled} AS cancelled
-        FROM main.litepost_outbox WHERE topic = coalesce(?, topic) ORDER BY seq`,
-      args: [filter.topic === undefined ? null : text(filter.topic, "topic")],
-    };
+    const topic = filter.topic === undefined ? null : text(filter.topic, "topic");
+    const rows = yield* isPostgres(db) ? postgresRows(topic) : sqliteRows(topic);
     return rows.map(storedEvent);
   }
-  return run(db, steps());
+  return runOnEitherStore(db, steps());
 }
 
 /**
@@ -91,14 +113,17 @@ function reset(db) {
       throw new LitepostError("ResetRefused", "a relay has used this database", hint);
     }
     const guards = yield { sql: "SELECT sql FROM main.sqlite_master WHERE name = 'litepost_outbox_delete'", args: [] };
-    const marks = yield { sql: "SELECT 1 FROM main.sqlite_master WHERE name = 'litepost_relay_cancelled'", args: [] };
+    const optionalTables = yield {
+      sql: "SELECT name FROM main.sqlite_master WHERE name IN ('litepost_relay_cancelled', 'litepost_relay_job')",
+      args: [],
+    };
     yield {
       atomic: [
         "DROP TRIGGER IF EXISTS main.litepost_outbox_delete",
         "DELETE FROM main.litepost_outbox",
         "DELETE FROM main.litepost_version",
         "DELETE FROM main.litepost_meta WHERE name GLOB 'tested:*'",
-        ...marks.map(() => "DELETE FROM main.litepost_relay_cancelled"),
+        ...optionalTables.map((table) => `DELETE FROM main.${table.name}`),
         ...guards.map((guard) => guard.sql),
       ],
     };

@@ -93,6 +93,18 @@ function time(value, what) {
 }
 
 /**
+ * As in the SQL contract, a number's size gives its unit.
+ * @param {number} stored
+ * @returns {Date}
+ */
+function storedTime(stored) {
+  if (stored >= 1e9 && stored < 1e11) return new Date(stored * 1000);
+  if (stored >= 1.2e15 && stored < 4e15) return new Date(stored / 1e3);
+  if (stored >= 1.2e18 && stored < 4e18) return new Date(stored / 1e6);
+  return new Date(stored);
+}
+
+/**
  * For a job, whose other queues take a delay in milliseconds. `time` refuses smaller numbers.
  * @param {unknown} value
  * @param {string} what
@@ -182,4 +194,17 @@ function headers(value) {
   return json(value, "headers");
 }
 
-module.exports = { checkOptions, digits, headers, integer, payload, refuseUnixSeconds, text, time, warnOnce };
+module.exports = {
+  checkOptions,
+  digits,
+  headers,
+  integer,
+  json,
+  kind,
+  payload,
+  refuseUnixSeconds,
+  storedTime,
+  text,
+  time,
+  warnOnce,
+};
