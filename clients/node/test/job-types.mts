@@ -1,7 +1,18 @@
 // Compiled, never run: the declarations accept a job's own name and arguments, and nothing else.
 import type { Transaction } from "@libsql/client";
 import type { Database } from "better-sqlite3";
-import { defineJobs, type Enqueued, type PgEnqueued } from "litepost";
+import {
+  cancel,
+  cancelJobStatement,
+  type DeadJob,
+  defineJobs,
+  type Enqueued,
+  type JobStatus,
+  jobStatus,
+  jobStatusStatement,
+  type PgEnqueued,
+} from "litepost";
+import type { Event } from "litepost/handler";
 import { deliver } from "litepost/testing";
 import type { Pool, PoolClient } from "pg";
 
@@ -66,3 +77,45 @@ defineJobs(functions, { retry: { mails: { delayMs: 1000 } } });
 defineJobs(functions, { retry: { mail: { attempts: 3 } } });
 // @ts-expect-error The delay is a number.
 defineJobs(functions, { retry: { mail: { delayMs: () => "1m" } } });
+
+defineJobs(
+  {
+    importFile({ uploadId }: { uploadId: number }, event) {
+      event.progress({ uploadId });
+    },
+    report(_: { days?: number } = {}) {},
+    annotated(_: object, _event: Event) {},
+    cleanUp() {},
+  },
+  {
+    track: ["importFile"],
+    onDead: {
+      importFile(args, dead) {
+        args.uploadId satisfies number;
+        dead satisfies DeadJob;
+        // @ts-expect-error The job has no such argument.
+        args.orderId;
+      },
+      report: ({ days }) => days satisfies number | undefined,
+      cleanUp() {},
+    },
+    around: (event, run) => event.id && run(),
+  },
+);
+// @ts-expect-error There is no such job.
+defineJobs(functions, { track: ["indexes"] });
+// @ts-expect-error There is no such job.
+defineJobs(functions, { onDead: { indexes() {} } });
+// @ts-expect-error The row is a number.
+defineJobs(functions, { onDead: { index(_: { row: string }) {} } });
+
+jobStatus(db, "id") satisfies JobStatus | null;
+jobStatus(pool, "id") satisfies Promise<JobStatus | null>;
+jobStatusStatement("id", { dialect: "postgres" }).toStatus([]) satisfies JobStatus | null;
+cancel(pg, { id: "id", stop: true }) satisfies Promise<boolean>;
+cancelJobStatement({ id: "id", stop: true, dialect: "postgres" }).args satisfies string[];
+deliver(pool, jobs);
+// @ts-expect-error There is no such state.
+jobStatus(db, "id")?.state === "failed";
+// @ts-expect-error Only a job that is selected by its id can be stopped.
+cancel(db, { topic: "jobs", dedupKey: "k", stop: true });

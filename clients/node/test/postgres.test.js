@@ -6,7 +6,7 @@ const path = require("node:path");
 const { test } = require("node:test");
 const { Client, Pool, types } = require("pg");
 const { cancel, cancelStatement, enqueue, migrate } = require("litepost");
-const { readEvents } = require("litepost/testing");
+const { reset } = require("litepost/testing");
 const { server } = require("./postgres-server.js");
 
 let schemas = 0;
@@ -117,7 +117,7 @@ test("one of several processes migrates, and an unusable schema is reported", as
   await assert.rejects(migrate(pool), { code: "SchemaDamaged", message: /litepost_skip/ });
   await client.query("UPDATE litepost_schema SET version = 9 WHERE version = 2");
   await assert.rejects(migrate(pool), { code: "SchemaNewer" });
-  assert.throws(() => readEvents(client), /only SQLite/);
+  assert.throws(() => reset(client), /only SQLite/);
 });
 
 test("a newer schema is refused only if the producer's contract has changed", async (t) => {
