@@ -19,7 +19,7 @@ export interface StoredEvent {
   createdAt: Date;
   deliverAfter: Date | null;
   expiresAt: Date | null;
-  /** A cancelled event is still listed. */
+  /** A cancelled event or job is still listed. */
   cancelled: boolean;
 }
 

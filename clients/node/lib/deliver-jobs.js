@@ -108,4 +108,17 @@ class TrackedAttempt {
   }
 }
 
-module.exports = { TrackedAttempt };
+/**
+ * Marks an expired job as dead. False if it is done or cancelled.
+ * @param {unknown} db
+ * @param {string} id
+ */
+async function markExpired(db, id) {
+  const sql = `INSERT INTO ${tablePrefix(db)}litepost_relay_job AS job (id, state, reason, updated_at)
+    VALUES (?, 'dead', 'expired', ?)
+    ON CONFLICT (id) DO UPDATE SET state = 'dead', reason = 'expired', updated_at = excluded.updated_at
+    WHERE job.state NOT IN ('done', 'cancelled') RETURNING 1`;
+  return (await query(db, sql, id, Date.now())).length > 0;
+}
+
+module.exports = { TrackedAttempt, markExpired };

@@ -8,11 +8,11 @@ const { LitepostError } = require("./errors.js");
 const { DEAD_HEADER, DEAD_SUFFIX, DEAD_TOPIC, TRACK_HEADER } = require("./job-tracking.js");
 
 /** @typedef {import("../testing.js").StoredEvent} StoredEvent */
-/** @typedef {{ eventId: string, error: string }} PendingHook */
+/** @typedef {{ id: string, dead: import("../index.js").DeadJob }} PendingHook */
 
 // Each is followed by the position of an event.
 const HANDLED = "tested:";
-const PENDING_HOOK = "tested:dead:";
+const PENDING_HOOK = "tested_hook:";
 
 /**
  * Refuses a database that a relay has used.
@@ -26,7 +26,7 @@ async function readRecords(db) {
     throw new LitepostError("DeliverRefused", "a relay has used this database", hint);
   }
 
-  const rows = await query(db, `SELECT name, value FROM ${prefix}litepost_meta WHERE name LIKE '${HANDLED}%'`);
+  const rows = await query(db, `SELECT name, value FROM ${prefix}litepost_meta WHERE name LIKE 'tested%'`);
   const records = new Map(rows.map((row) => [row.name, row.value]));
   return {
     isHandled: (event) => records.has(HANDLED + event.seq),
@@ -43,11 +43,11 @@ async function readRecords(db) {
  * @param {PendingHook} hook
  * @returns {StoredEvent}
  */
-function toHookEvent(job, { eventId, error }) {
+function toHookEvent(job, { id, dead }) {
   const { [TRACK_HEADER]: _, ...ownHeaders } = job.headers ?? {};
-  const headers = { ...ownHeaders, [DEAD_HEADER]: { id: job.id, reason: "permanent", error, attempts: 1 } };
+  const headers = { ...ownHeaders, [DEAD_HEADER]: dead };
   const unset = { key: null, version: null, dedupKey: null, deliverAfter: null, expiresAt: null };
-  return { ...job, ...unset, id: eventId, topic: DEAD_TOPIC, type: job.type + DEAD_SUFFIX, headers };
+  return { ...job, ...unset, id, topic: DEAD_TOPIC, type: job.type + DEAD_SUFFIX, headers };
 }
 
 /**
@@ -71,10 +71,11 @@ async function recordHandled(db, { topic, seq }) {
 /**
  * @param {unknown} db
  * @param {StoredEvent} job
- * @param {string} error
+ * @param {Omit<PendingHook["dead"], "id">} death
  */
-function recordPendingHook(db, job, error) {
-  return insertRecord(db, PENDING_HOOK + job.seq, JSON.stringify({ eventId: randomUUID(), error }));
+function recordPendingHook(db, job, death) {
+  const hook = { id: randomUUID(), dead: { id: job.id, ...death } };
+  return insertRecord(db, PENDING_HOOK + job.seq, JSON.stringify(hook));
 }
 
 module.exports = { readRecords, recordHandled, recordPendingHook };

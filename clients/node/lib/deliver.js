@@ -2,13 +2,12 @@
 "use strict";
 
 const util = require("node:util");
-const { Cancelled } = require("../handler.js");
-const { TrackedAttempt } = require("./deliver-jobs.js");
+const { TrackedAttempt, markExpired } = require("./deliver-jobs.js");
 const { readRecords, recordHandled, recordPendingHook } = require("./deliver-records.js");
 const { checkResult, describe, finishWork, outcomeOf } = require("./handler-result.js");
-const { DEAD_TOPIC, TRACK_TEXT, withCall } = require("./job-tracking.js");
+const { DEAD_TOPIC, hasTrackHeader, withCall } = require("./job-tracking.js");
 const { IS_JOBS, hookedJobs, servingHandler } = require("./jobs.js");
-const { readEvents } = require("./testing.js");
+const { readStoredEvents } = require("./testing.js");
 const { checkOptions, text } = require("./values.js");
 
 /** @typedef {import("../testing.js").StoredEvent} StoredEvent */
@@ -26,7 +25,29 @@ function hasHook(handler, event) {
 }
 
 /**
- * The events that a relay would deliver by `now`, scheduled ones last.
+ * @param {Handler} handler
+ * @param {StoredEvent} event
+ */
+function isTracked(handler, event) {
+  return IS_JOBS in handler && hasTrackHeader(event);
+}
+
+/**
+ * Ends an expired job that has a status or a hook. Other events are left as they are.
+ * @param {unknown} db
+ * @param {Handler} handler
+ * @param {StoredEvent} event
+ */
+async function expire(db, handler, event) {
+  const isDead = isTracked(handler, event) ? await markExpired(db, event.id) : hasHook(handler, event);
+  if (!isDead) return;
+
+  await recordHandled(db, event);
+  if (hasHook(handler, event)) await recordPendingHook(db, event, { reason: "expired", error: null, attempts: 0 });
+}
+
+/**
+ * The events that a relay would deliver by `now`: those of hooks first, and scheduled ones last.
  * @param {unknown} db
  * @param {Handler} handler
  * @param {RegExp} topics
@@ -40,12 +61,17 @@ async function pending(db, handler, topics, now) {
   const hasExpired = (/** @type {StoredEvent} */ event) =>
     Number(event.expiresAt) > 0 && Number(event.expiresAt) <= Math.max(present, due(event));
 
-  const events = (await readEvents(db)).filter(({ topic }) => topics.test(topic) && !topic.startsWith("$litepost."));
-  const hookEvents = events.filter((job) => hasHook(handler, job)).flatMap((job) => records.hookEvent(job) ?? []);
-  return events
-    .filter((event) => !records.isHandled(event) && !event.cancelled && due(event) <= now && !hasExpired(event))
-    .concat(hookEvents)
-    .sort((a, b) => Math.max(present, due(a)) - Math.max(present, due(b)));
+  const stored = await readStoredEvents(db);
+  const events = stored.filter(({ topic }) => topics.test(topic) && !topic.startsWith("$litepost."));
+  const dueEvents = events.filter((event) => !records.isHandled(event) && !event.cancelled && due(event) <= now);
+  for (const event of dueEvents.filter(hasExpired)) await expire(db, handler, event);
+
+  // Read again, for the hooks of the jobs that have just expired.
+  const { hookEvent } = await readRecords(db);
+  const hookEvents = events.filter((job) => hasHook(handler, job)).flatMap((job) => hookEvent(job) ?? []);
+  return [...hookEvents, ...dueEvents.filter((event) => !hasExpired(event))].sort(
+    (a, b) => Math.max(present, due(a)) - Math.max(present, due(b)),
+  );
 }
 
 /**
@@ -79,8 +105,7 @@ function handlerEvent({ id, seq, topic, key, type, source, ...stored }, progress
  * @returns {Promise<boolean>}
  */
 async function deliverEvent(db, handler, event) {
-  const isTracked = IS_JOBS in handler && JSON.stringify(event.headers).includes(TRACK_TEXT);
-  const attempt = isTracked ? new TrackedAttempt(db, event.id) : undefined;
+  const attempt = isTracked(handler, event) ? new TrackedAttempt(db, event.id) : undefined;
   if (attempt && !(await attempt.claim())) {
     await recordHandled(db, event);
     return false;
@@ -91,11 +116,18 @@ async function deliverEvent(db, handler, event) {
     result = await finishWork(handler(handlerEvent(event, attempt?.progress)));
     checkResult(result);
   } catch (error) {
-    const isCancelled = (await attempt?.fail(error)) === "cancelled";
-    const isDead = !isCancelled && outcomeOf(error) === "permanent";
-    if (isCancelled || isDead) await recordHandled(db, event);
-    if (isDead && hasHook(handler, event)) await recordPendingHook(db, event, describe(error));
-    if (isCancelled && error instanceof Cancelled) return true;
+    // The job may have left the transaction unusable, and its own error is the one to report.
+    const state = await attempt?.fail(error).catch(() => undefined);
+    if (state === "cancelled") {
+      await recordHandled(db, event);
+      return true;
+    }
+
+    if (outcomeOf(error) === "permanent") {
+      await recordHandled(db, event);
+      const death = { reason: "permanent", error: describe(error), attempts: 1 };
+      if (hasHook(handler, event)) await recordPendingHook(db, event, death);
+    }
     throw error;
   }
 

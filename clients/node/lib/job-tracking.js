@@ -59,6 +59,14 @@ function encodeResult(value) {
   return value === undefined ? {} : encode(value, "result", RESULT_BYTES_MAX);
 }
 
+/**
+ * Whether a relay would track the event in a jobs sink.
+ * @param {import("../testing.js").StoredEvent} event
+ */
+function hasTrackHeader({ headers }) {
+  return JSON.stringify(headers).includes(TRACK_TEXT);
+}
+
 function ignoreProgress() {}
 
 /**
@@ -99,6 +107,7 @@ module.exports = {
   TRACK_TEXT,
   encodeProgress,
   encodeResult,
+  hasTrackHeader,
   withCall,
   withProgress,
 };

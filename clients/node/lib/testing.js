@@ -1,8 +1,9 @@
 // Reads and deletes events in an application's tests. A reset leaves every trigger in place.
 "use strict";
 
-const { run, runOnEitherStore } = require("./drivers.js");
+const { run, runOnEitherStore, tablePrefix } = require("./drivers.js");
 const { LitepostError } = require("./errors.js");
+const { hasTrackHeader } = require("./job-tracking.js");
 const { parseJson } = require("./json-numbers.js");
 const { isPostgres } = require("./postgres.js");
 const { checkOptions, integer, storedTime, text } = require("./values.js");
@@ -86,6 +87,39 @@ function* postgresRows(topic) {
 
 /**
  * @param {unknown} db
+ * @param {string | null} topic
+ * @returns {import("./drivers.js").Steps<StoredEvent[]>}
+ */
+function* storedEvents(db, topic) {
+  const rows = yield* isPostgres(db) ? postgresRows(topic) : sqliteRows(topic);
+  return rows.map(storedEvent);
+}
+
+/**
+ * @param {unknown} db
+ * @returns {import("./drivers.js").Steps<string[]>}
+ */
+function* cancelledJobIds(db) {
+  const findTable = isPostgres(db)
+    ? "SELECT 1 WHERE to_regclass('litepost_relay_job') IS NOT NULL"
+    : "SELECT 1 FROM main.sqlite_master WHERE name = 'litepost_relay_job'";
+  if ((yield { sql: findTable, args: [] }).length === 0) return [];
+
+  const sql = `SELECT id FROM ${tablePrefix(db)}litepost_relay_job WHERE state = 'cancelled'`;
+  return (yield { sql, args: [] }).map((row) => row.id);
+}
+
+/**
+ * All events. A job that was cancelled once it was due is not marked, because other sinks still get its event.
+ * @param {unknown} db
+ * @returns {StoredEvent[] | Promise<StoredEvent[]>}
+ */
+function readStoredEvents(db) {
+  return runOnEitherStore(db, storedEvents(db, null));
+}
+
+/**
+ * @param {unknown} db
  * @param {{ topic?: string }} [filter]
  * @returns {StoredEvent[] | Promise<StoredEvent[]>}
  */
@@ -93,9 +127,11 @@ function readEvents(db, filter = {}) {
   /** @returns {import("./drivers.js").Steps<StoredEvent[]>} */
   function* steps() {
     checkOptions(filter, ["topic"]);
-    const topic = filter.topic === undefined ? null : text(filter.topic, "topic");
-    const rows = yield* isPostgres(db) ? postgresRows(topic) : sqliteRows(topic);
-    return rows.map(storedEvent);
+    const events = yield* storedEvents(db, filter.topic === undefined ? null : text(filter.topic, "topic"));
+
+    const cancelledJobs = new Set(yield* cancelledJobIds(db));
+    for (const event of events) event.cancelled ||= cancelledJobs.has(event.id) && hasTrackHeader(event);
+    return events;
   }
   return runOnEitherStore(db, steps());
 }
@@ -122,7 +158,7 @@ function reset(db) {
         "DROP TRIGGER IF EXISTS main.litepost_outbox_delete",
         "DELETE FROM main.litepost_outbox",
         "DELETE FROM main.litepost_version",
-        "DELETE FROM main.litepost_meta WHERE name GLOB 'tested:*'",
+        "DELETE FROM main.litepost_meta WHERE name GLOB 'tested:*' OR name GLOB 'tested_hook:*'",
         ...optionalTables.map((table) => `DELETE FROM main.${table.name}`),
         ...guards.map((guard) => guard.sql),
       ],
@@ -131,4 +167,4 @@ function reset(db) {
   return run(db, steps());
 }
 
-module.exports = { readEvents, reset };
+module.exports = { readEvents, readStoredEvents, reset };

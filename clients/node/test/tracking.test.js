@@ -91,6 +91,21 @@ for (const store of [...drivers, "pg"]) {
     assert.equal(await app.cancel({ topic: "jobs", dedupKey: "work:k" }), true);
     assert.deepEqual(await deliver(app.db, jobs, { topic: "jobs", now: LATER.deliverAfter }), []);
     assert.deepEqual([await app.status("due"), await app.status("delayed")], [CANCELLED, CANCELLED]);
+    const marks = (await readEvents(app.db)).map((event) => event.cancelled);
+    assert.deepEqual(marks, [true, true, false]);
+  });
+
+  test(`${store}: an expired job is dead and calls its hook, unless it was cancelled`, async (t) => {
+    const app = await shop(t, store);
+    const deaths = [];
+    const jobs = tracked(assert.fail, { onDead: { work: (_, dead) => deaths.push(dead) } });
+    for (const id of ["late", "unwanted"]) await app.add(jobs, id, { expiresAt: new Date(1) });
+    await app.cancel({ id: "unwanted" });
+
+    assert.deepEqual([(await deliver(app.db, jobs)).length, (await deliver(app.db, jobs)).length], [1, 0]);
+    assert.deepEqual(deaths, [{ id: "late", reason: "expired", error: null, attempts: 0 }]);
+    assert.deepEqual(await app.status("late"), { ...CANCELLED, state: "dead", reason: "expired" });
+    assert.deepEqual(await app.status("unwanted"), CANCELLED);
   });
 
   test(`${store}: deliver stores each outcome, and runs a dead job's hook in its next call`, async (t) => {
@@ -209,6 +224,16 @@ test("on PostgreSQL, a role that may not cancel jobs still cancels scheduled eve
 
   await app.exec("RESET ROLE; GRANT INSERT ON litepost_relay_job_cancel TO web; SET ROLE web");
   assert.equal(await app.cancel({ id: "due" }), true);
+});
+
+test("on PostgreSQL, deliver throws the error of a job that has aborted the test's transaction", async (t) => {
+  const app = await shop(t, "pg");
+  const jobs = tracked(() => app.exec("SELECT 1 / 0"));
+  await app.add(jobs, "a");
+
+  const failing = app.transaction((tx) => deliver(tx, jobs));
+  await assert.rejects(failing, /division by zero/);
+  assert.deepEqual(await app.status("a"), WAITING);
 });
 
 test("on PostgreSQL, readEvents gives what it gives on SQLite, also once events are in the log", async (t) => {
