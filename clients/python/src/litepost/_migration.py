@@ -21,7 +21,7 @@ from .errors import ForeignObject, LitepostError, SchemaDamaged, outbox_not_empt
 VERSION = 3
 
 _SQLITE_MIN = (3, 37, 0)
-_OBJECT = re.compile(r"(CREATE|DROP) (TABLE|INDEX|TRIGGER|VIEW) (\w+)")
+_OBJECT = re.compile(r"(CREATE|DROP) (TABLE|INDEX|TRIGGER|VIEW) (?:IF NOT EXISTS )?(\w+)")
 _SETTINGS = ("origin", "epoch", "incarnation", "dedup_window_ms")
 _MIN_PRODUCER = (
     "SELECT value FROM main.litepost_meta "
@@ -40,14 +40,38 @@ def statements(from_version: int | None = None) -> list[str]:
         return list(_schema()["install"])
     if not 1 <= from_version <= VERSION:
         raise ValueError(f"from_version must be between 1 and {VERSION}, or None")
-    return list(_schema()["upgrade"].get(str(from_version), ()))
+    return [*_schema()["upgrade"].get(str(from_version), ()), *_schema()["jobs"]]
+
+
+@cache
+def _job_objects() -> dict[str, str]:
+    """The objects for tracked jobs. They belong to no version, and an outbox without them is sound."""
+    return {match[3]: match[2] for match in map(_OBJECT.match, _schema()["jobs"]) if match}
+
+
+def _without_job_objects(script: list[str]) -> list[str]:
+    return [each for each in script if not ((match := _OBJECT.match(each)) and match[3] in _job_objects())]
+
+
+def _existing_job_objects(database: Database) -> dict[str, str]:
+    names = database.column("SELECT lower(name) FROM main.sqlite_master")
+    return {name: kind for name, kind in _job_objects().items() if name in names}
+
+
+def has_job_objects(database: Database) -> bool:
+    return _existing_job_objects(database) == _job_objects()
+
+
+def job_tables(database: Database) -> list[str]:
+    """The tables for tracked jobs that the database has."""
+    return [name for name, kind in _existing_job_objects(database).items() if kind == "TABLE"]
 
 
 @cache
 def objects(version: int = VERSION) -> dict[str, str]:
     """The kind of each object of a schema version, by name."""
-    found = {match[3]: match[2] for match in map(_OBJECT.match, statements()) if match}
-    for match in map(_OBJECT.match, reversed(statements(version))):
+    found = {match[3]: match[2] for match in map(_OBJECT.match, _without_job_objects(statements())) if match}
+    for match in map(_OBJECT.match, reversed(_without_job_objects(statements(version)))):
         if match and match[1] == "CREATE":
             del found[match[3]]
         elif match:
@@ -99,15 +123,22 @@ def migrate(database: Database, *, upgrade: bool = True) -> tuple[int | None, in
     # Another process's upgrade can look like damage from here, so only the check under the lock reports it.
     with suppress(SchemaDamaged):
         before = _sound(database)
-        if before is not None and (before >= VERSION or not upgrade):
+        if before is not None and not needs_migration(database, before, upgrade=upgrade):
             return before, before
     with database.atomic():
         before = _sound(database)
-        if before is not None and (before >= VERSION or not upgrade):
+        if before is not None and not needs_migration(database, before, upgrade=upgrade):
             return before, before
-        for statement in statements(before):
+        # A release without tracked jobs leaves their tables behind when it removes an outbox.
+        for statement in [*_without_job_objects(statements(before)), *_schema()["jobs"]]:
             database.run(statement.replace("'ddl'", f"'litepost python {PACKAGE_VERSION}'"))
     return before, VERSION
+
+
+def needs_migration(database: Database, version: int, *, upgrade: bool = True) -> bool:
+    if version == VERSION:
+        return not has_job_objects(database)
+    return upgrade and version < VERSION
 
 
 def _sound(database: Database) -> int | None:
@@ -148,6 +179,6 @@ def uninstall(database: Database) -> None:
         require_no_relay(database)
         if has_undelivered(database, version):
             raise outbox_not_empty()
-        for name, kind in reversed(objects(version).items()):
+        for name, kind in reversed({**objects(version), **_existing_job_objects(database)}.items()):
             if kind in ("TABLE", "VIEW"):
                 database.run(f"DROP {kind} main.{name}")

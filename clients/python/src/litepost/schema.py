@@ -67,7 +67,7 @@ def ensure_installed(connection: sqlite3.Connection, timeout_s: float) -> None:
 
 
 def migrate(database: Source, *, create: bool = True, busy_timeout: float = _sqlite.BUSY_TIMEOUT_S) -> Migrated:
-    """Brings the litepost tables of a database up to date.
+    """Brings the litepost tables of a database up to date, and adds those for tracked jobs if they are missing.
 
     ``database`` is a path, a ``sqlite:///`` or ``postgres://`` URL, a SQLAlchemy Engine, or any connection that
     ``enqueue`` takes. If the caller has a transaction open, the migration joins it and the caller commits; otherwise it

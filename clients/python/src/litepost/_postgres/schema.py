@@ -31,6 +31,10 @@ _OBJECTS = f"""
     UNION SELECT proname::text FROM pg_proc WHERE pronamespace = {_SCHEMA} AND starts_with(proname, 'litepost_')
     UNION SELECT tgname::text FROM pg_trigger WHERE tgrelid = to_regclass('litepost_outbox') AND tgenabled <> 'D'
 """.strip()
+_JOB_TRIGGERS = f"""
+    SELECT tgname::text FROM pg_trigger JOIN pg_class c ON c.oid = tgrelid
+    WHERE relnamespace = {_SCHEMA} AND starts_with(tgname, 'litepost_relay_job') AND tgenabled <> 'D'
+""".strip()
 _SCHEMA_COLUMNS = (
     "SELECT attname::text FROM pg_attribute WHERE attrelid = 'litepost_schema'::regclass AND attnum > 0 ORDER BY attnum"
 )
@@ -57,14 +61,35 @@ def script(from_version: int | None = None) -> str:
         return files("litepost").joinpath("_postgres").joinpath("schema.sql").read_text(encoding="utf-8")
     if not 1 <= from_version <= VERSION:
         raise ValueError(f"from_version must be between 1 and {VERSION}, or None")
-    return "".join(script().partition(f"-- Migration {from_version + 1}:")[1:])
+    # The last part has the objects for tracked jobs. They belong to no version, and an outbox without them is sound.
+    heading = "-- Tracked jobs:" if from_version == VERSION else f"-- Migration {from_version + 1}:"
+    return "".join(script().partition(heading)[1:])
 
 
 @cache
 def names(kind: str, version: int = VERSION) -> list[str]:
     """The names of the objects of one kind, such as ``TABLE``, in a schema version."""
-    sql = script().removesuffix(script(version))
-    return list(dict.fromkeys(re.findall(rf"^CREATE (?:OR REPLACE )?{kind} (\w+)", sql, re.M)))
+    return _created(kind, script().removesuffix(script(version)))
+
+
+def _created(kind: str, sql: str) -> list[str]:
+    return list(dict.fromkeys(re.findall(rf"^CREATE (?:OR REPLACE )?{kind} (?:IF NOT EXISTS )?(\w+)", sql, re.M)))
+
+
+def existing_names(kind: str, version: int) -> Steps[list[str]]:
+    """As :func:`names`, with those of the objects for tracked jobs that the database has."""
+    found = {row[0] for row in (yield from query(_OBJECTS))}
+    return [*names(kind, version), *(name for name in _created(kind, script(VERSION)) if name in found)]
+
+
+def has_job_objects() -> Steps[bool]:
+    sql = script(VERSION)
+    created = [name for kind in ("INDEX", "TABLE", "VIEW", "FUNCTION") for name in _created(kind, sql)]
+    # The script creates its triggers from rows that begin with their names.
+    triggers = re.findall(r"^ +\('(litepost_relay_job\w+)', '", sql, re.M)
+
+    found = {row[0] for row in (yield from query(f"{_OBJECTS} UNION {_JOB_TRIGGERS}"))}
+    return found.issuperset([*created, *triggers])
 
 
 def _required(version: int) -> list[str]:
@@ -115,16 +140,25 @@ def is_reachable() -> Steps[bool]:
 def migrate(*, upgrade: bool = True) -> Steps[tuple[int | None, int]]:
     """Installs or upgrades the schema. Returns the versions before and after."""
     before = yield from installed()
-    if before is None or (upgrade and before < VERSION):
-        yield from query(_LOCK)
-        before = yield from installed()
-    if before is not None and (before >= VERSION or not upgrade):
+    if before is not None and not (yield from needs_migration(before, upgrade=upgrade)):
         return before, before
+
+    yield from query(_LOCK)
+    before = yield from installed()
+    if before is not None and not (yield from needs_migration(before, upgrade=upgrade)):
+        return before, before
+
     # As one statement, because some drivers accept no more.
     yield from query(f"DO $install$ BEGIN EXECUTE $script${script(before)}$script$; END $install$")
     if before is None:
         yield from other_schemas.warn_of_second_outbox()
     return before, VERSION
+
+
+def needs_migration(version: int, *, upgrade: bool = True) -> Steps[bool]:
+    if version == VERSION:
+        return not (yield from has_job_objects())
+    return upgrade and version < VERSION
 
 
 def set_max_pending(limit: int | None) -> Steps[None]:
@@ -161,12 +195,12 @@ def uninstall() -> Steps[None]:
     yield from query("LOCK TABLE litepost_head, litepost_outbox, litepost_cursor")
     if (yield from has_undelivered()):
         raise outbox_not_empty()
-    functions = yield from query(_FUNCTIONS, ",".join(names("FUNCTION", version)))
+    functions = yield from query(_FUNCTIONS, ",".join((yield from existing_names("FUNCTION", version))))
     # Functions that take a table's row type depend on the table, and tables depend on some of the others.
     for kind, objects in (
         ("FUNCTION", [name for name, takes_row in functions if takes_row]),
-        ("VIEW", names("VIEW", version)),
-        ("TABLE", names("TABLE", version)),
+        ("VIEW", (yield from existing_names("VIEW", version))),
+        ("TABLE", (yield from existing_names("TABLE", version))),
         ("SEQUENCE", names("SEQUENCE", version)),
         ("FUNCTION", [name for name, takes_row in functions if not takes_row]),
     ):

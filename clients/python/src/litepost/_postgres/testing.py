@@ -49,8 +49,8 @@ def reset(kept_settings: str, own_origins: Collection[str], *, force: bool) -> S
         yield from query(f"DROP TABLE {partition}")
     # The triggers allow DELETE while the sequencer's setting is on.
     yield from query("SET LOCAL litepost.moving = 'on'")
-    tables = [name for name in schema.names("TABLE", version) if name not in ("litepost_schema", "litepost_meta")]
-    deletes = "".join(f"DELETE FROM {table}; " for table in tables)
+    tables = yield from schema.existing_names("TABLE", version)
+    deletes = "".join(f"DELETE FROM {table}; " for table in tables if table not in ("litepost_schema", "litepost_meta"))
     yield from query(f"DO $$ BEGIN {deletes} PERFORM setval('litepost_credit', 0); END $$")
     yield from query("SET LOCAL litepost.moving = ''")
     yield from query(f"DELETE FROM litepost_meta WHERE name NOT IN ({kept_settings})")

@@ -31,7 +31,7 @@ def install_if_recorded(using: str, **_: Any) -> None:
 class MigrateOutbox(Operation):
     """Brings the outbox to the package's schema version, from any earlier one.
 
-    A new schema version needs another migration with this operation. Only the first sets ``initial``: reversing it
+    A change of the schema needs another migration with this operation. Only the first sets ``initial``: reversing it
     removes the outbox, while reversing a later one changes nothing.
     """
 
@@ -48,24 +48,30 @@ class MigrateOutbox(Operation):
         if not gets_outbox(schema_editor.connection):
             return
         if is_postgres(schema_editor.connection):
-            if not schema_editor.collect_sql:
-                apply(schema_editor.connection, postgres.migrate())
-            elif self.initial:
-                schema_editor.execute(postgres.script().rstrip(), None)
-            elif (version := apply(schema_editor.connection, postgres.installed())) and version < postgres.VERSION:
-                schema_editor.execute(postgres.script(version).rstrip(), None)
+            self._forwards_in_postgres(schema_editor)
             return
         with opened(schema_editor.connection) as database:
             if not schema_editor.collect_sql:
                 _migration.migrate(database)
                 return
             found = _migration.installed(database)
-        if found is None and not self.initial:
-            return
+            if not self.initial and (found is None or not _migration.needs_migration(database, found)):
+                return
         version = found and min(found, _migration.VERSION)
         # Like any applied migration, sqlmigrate still shows what created the tables.
         for statement in _migration.statements(None if version == _migration.VERSION and self.initial else version):
             schema_editor.execute(statement, None)
+
+    def _forwards_in_postgres(self, schema_editor: Any) -> None:
+        connection = schema_editor.connection
+        if not schema_editor.collect_sql:
+            apply(connection, postgres.migrate())
+        elif self.initial:
+            schema_editor.execute(postgres.script().rstrip(), None)
+        elif (version := apply(connection, postgres.installed())) and apply(
+            connection, postgres.needs_migration(version)
+        ):
+            schema_editor.execute(postgres.script(version).rstrip(), None)
 
     def database_backwards(self, app_label: str, schema_editor: Any, from_state: Any, to_state: Any) -> None:
         if not self.initial or not gets_outbox(schema_editor.connection):
