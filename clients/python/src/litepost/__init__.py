@@ -8,9 +8,13 @@ application has, so no second SQLite ever opens the file in the same process.
 from . import aio
 from ._cancel import cancel
 from ._enqueue import enqueue, enqueue_many, enqueue_statement
+from ._job_hooks import DeadJob
+from ._job_status import JobStatus, job_status
 from ._jobs import Job, Jobs
+from ._tracking import progress
 from .errors import (
     ArgumentRefused,
+    Cancelled,
     DuplicateVersion,
     EnqueueError,
     EventRefused,
@@ -39,6 +43,11 @@ __all__ = [
     "aio",
     "Jobs",
     "Job",
+    "job_status",
+    "JobStatus",
+    "progress",
+    "Cancelled",
+    "DeadJob",
     "Enqueued",
     "Event",
     "statement_event",

@@ -1,6 +1,6 @@
 """Runs maintenance statements on a SQLite database, given as a name, a connection, a session or an engine.
 
-Used by migrations and test helpers. Statements go to the driver's own connection, so every framework behaves alike.
+Used by migrations, ``job_status`` and test helpers. Statements go to the driver's own connection in every framework.
 Invariant: a transaction of the caller's is joined, and never committed or rolled back.
 """
 
@@ -114,7 +114,9 @@ def opened(source: Any, *, create: bool = False, timeout_s: float = _sqlite.BUSY
         source.ensure_connection()
         yield Database(source.connection, source.connection, timeout_s, joined=not source.get_autocommit())
     elif is_asynchronous(source) or drivers.is_asynchronous(source):
-        raise TypeError("this connection is asynchronous; use `await litepost.aio.migrate(...)`, or its run_sync()")
+        raise TypeError(
+            "this connection is asynchronous; await litepost.aio.migrate or aio.job_status, or use run_sync()"
+        )
     elif any(hasattr(source, name) for name in ("get_bind", "exec_driver_sql", "raw_connection")):
         with _sqlalchemy.pooled(source) as (pooled, in_transaction):
             driver = pooled.driver_connection

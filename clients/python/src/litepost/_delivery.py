@@ -6,11 +6,13 @@ Invariant: the records are rows of ``litepost_meta``, so a reset removes them, a
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import importlib
 import inspect
 import json
 import re
 import sys
+import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
@@ -24,9 +26,11 @@ from ._handler_result import await_result, check_result, run_generator
 from ._jobs import serving_handler
 from ._postgres import schema as postgres_schema
 from ._postgres.source import apply, is_postgres
-from ._postgres.steps import Steps, query
+from ._postgres.steps import Rows, Steps, query
 from ._sqlalchemy import is_unchanged_engine_session
+from ._tracking import TRACK_HEADER
 from .errors import LitepostError
+from .event import to_millis
 from .handler import Event
 
 Row = dict[str, Any]
@@ -80,12 +84,42 @@ def _postgres_state() -> Steps[tuple[bool, set[int]]]:
     return bool((yield from query(_HAS_RELAY))), done
 
 
-@accept_async_engine
-def mark_done(database: Source, seq: int) -> None:
-    """Records an event, in the caller's transaction if one is open."""
-    values = (f"tested:{seq}", str(seq))
+def cancelled_jobs(database: Source, rows: list[Row]) -> set[int]:
+    """The positions of the tracked jobs among ``rows`` that are cancelled. Other sinks still get their events."""
+    tracked = list(filter(has_track_header, rows))
+    if not tracked or not _has_job_objects(database):
+        return set()
+
+    ids = {id for (id,) in select(database, "SELECT id FROM litepost_relay_job WHERE state = 'cancelled'")}
+    return {row["seq"] for row in tracked if row["id"] in ids}
+
+
+def _has_job_objects(database: Source) -> bool:
     if is_postgres(database):
-        apply(database, query("INSERT INTO litepost_meta (name, value) VALUES ($1::text, $2::text)", *values))
+        return apply(database, postgres_schema.has_job_objects())
+    with opened(database) as db:
+        return _migration.has_job_objects(db)
+
+
+def has_track_header(row: Row) -> bool:
+    """By the same test as the relay's."""
+    return f'"{TRACK_HEADER}":' in (row["headers"] or "")
+
+
+@accept_async_engine
+def select(database: Source, sql: str) -> Rows:
+    """Runs a query that both stores understand."""
+    if is_postgres(database):
+        return apply(database, query(sql))
+    with opened(database) as db:
+        return db.run(sql)
+
+
+@accept_async_engine
+def execute(database: Source, sql: str, *values: object) -> None:
+    """Writes in the caller's transaction if one is open. ``sql`` has ``$1``, ``$2`` and so on, once and in order."""
+    if is_postgres(database):
+        apply(database, query(sql, *values))
         return
 
     with opened(database) as db:
@@ -93,7 +127,7 @@ def mark_done(database: Source, seq: int) -> None:
         # But a rollback of its unflushed changes, or of the Connection that it is bound to, must undo the record too.
         joins_caller = db.joined and not is_unchanged_engine_session(database)
         with replace(db, joined=joins_caller).atomic():
-            db.run("INSERT INTO main.litepost_meta (name, value) VALUES (?, ?)", values)
+            db.run(re.sub(r"\$\d+", "?", sql), values)
 
 
 def matches(pattern: str, topic: str) -> bool:
@@ -118,55 +152,54 @@ def _payload(stored: str | bytes) -> Any:
         return stored
 
 
-def to_millis(stored: int | None) -> int:
-    """A stored time in milliseconds, or 0 for none. As in the SQL contract, a number's size gives its unit."""
-    stored = stored or 0
-    if 10**9 <= stored < 10**11:
-        return stored * 1000
-    if 12 * 10**14 <= stored < 4 * 10**15:
-        return stored // 10**3
-    if 12 * 10**17 <= stored < 4 * 10**18:
-        return stored // 10**6
-    return stored
-
-
 class Caller:
     """Calls a handler to its end. The calls of an async handler share one event loop."""
 
     def __init__(self, handler: Callable[[Event], object]) -> None:
         if inspect.isgeneratorfunction(handler) or inspect.isasyncgenfunction(handler):
             raise TypeError("a generator cannot be a handler")
-        self._handler = serving_handler(handler)
+        self.handler = serving_handler(handler)
+        self._thread = threading.current_thread()
         self._loop: asyncio.AbstractEventLoop | None = None
+        self._is_waiting = False
 
-    def call(self, event: Event) -> None:
-        """Raises what the handler raises, or the error that it returns."""
-        result = run_generator(self._handler(event))
-        if check_result(result):
-            self._wait(result)
+    def call(self, event: Event) -> object:
+        """Returns the call's result. Raises what the handler raises, or the error that it returns."""
+        result = run_generator(self.handler(event))
+        return self._wait(result) if check_result(result) else result
+
+    def can_use_database(self) -> bool:
+        """Whether the running code may use the test's connection: it is in the test's thread, and no coroutine."""
+        return threading.current_thread() is self._thread and not self._is_waiting
 
     def close(self) -> None:
         """Closes the event loop."""
         if self._loop:
             self._loop.close()
 
-    def _wait(self, result: object) -> None:
+    def _wait(self, result: object) -> object:
+        self._is_waiting = True
+        try:
+            return self._run_in_loop(result)
+        finally:
+            self._is_waiting = False
+
+    def _run_in_loop(self, result: object) -> object:
         if is_in_greenlet():
             # The handler may use the test's engine, whose connections belong to the test's event loop.
-            importlib.import_module("sqlalchemy.util").await_only(await_result(result))
-            return
+            return importlib.import_module("sqlalchemy.util").await_only(await_result(result))
 
         is_in_loop = _has_running_loop()
         if "django.db" in sys.modules and not is_in_loop:
             # The async ORM then runs in this thread, whose connection has the test's transaction.
-            importlib.import_module("asgiref.sync").async_to_sync(await_result)(result)
-            return
+            return importlib.import_module("asgiref.sync").async_to_sync(await_result)(result)
         self._loop = self._loop or asyncio.new_event_loop()
         if is_in_loop:
             with ThreadPoolExecutor(max_workers=1) as thread:
-                thread.submit(self._loop.run_until_complete, await_result(result)).result()
-        else:
-            self._loop.run_until_complete(await_result(result))
+                # The copy lets a tracked job report its progress.
+                run = contextvars.copy_context().run
+                return thread.submit(run, self._loop.run_until_complete, await_result(result)).result()
+        return self._loop.run_until_complete(await_result(result))
 
 
 def _has_running_loop() -> bool:

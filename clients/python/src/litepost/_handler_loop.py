@@ -30,12 +30,12 @@ class LoopRunner:
         """Whether a call has been async."""
         return self._has_run and self._can_run()
 
-    def complete(self, coroutine: Coroutine[Any, Any, object]) -> None:
-        """Raises what the coroutine raises. It has then ended, whatever other tasks did meanwhile."""
+    def complete(self, coroutine: Coroutine[Any, Any, object]) -> object:
+        """Returns or raises as the coroutine does. It has then ended, whatever other tasks did meanwhile."""
         task = self._loop.create_task(coroutine)
         task.add_done_callback(self._stop)
         self.run_until(task.done)
-        task.result()
+        return task.result()
 
     def catch_up(self) -> None:
         """Handles due timers and closed connections, which a backlog of sync calls would otherwise postpone."""

@@ -36,8 +36,8 @@ class JobModules:
             importlib.import_module(name)
         self._are_imported = True
 
-    def require_listed(self, function: Callable[..., object], job_name: str) -> None:
-        """Raises ValueError unless the handler's process would register this job too."""
+    def require_listed(self, function: Callable[..., object], description: str) -> None:
+        """Raises ValueError unless the handler's process would register this job or hook too."""
         caller, importer = _origins()
         if self._includes(importer):
             return
@@ -48,7 +48,7 @@ class JobModules:
             return
 
         module = _import_name(owner if self._includes(caller) else caller)
-        raise ValueError(f"the relay would not find the job {job_name!r}; add {module!r} to Jobs(modules=[...])")
+        raise ValueError(f"the relay would not find {description}; add {module!r} to Jobs(modules=[...])")
 
     def _includes(self, namespace: Namespace) -> bool:
         name = namespace.get("__name__")

@@ -16,17 +16,19 @@ from ._cancel import columns as cancel_columns
 from ._cancel import write as write_cancel
 from ._database import AsyncEngine, is_asynchronous
 from ._enqueue import write_many_watched
+from ._job_status import JobStatus, postgres_status
+from ._job_status import job_status as sync_job_status
 from ._postgres import drivers
 from ._postgres import enqueue as postgres
 from ._postgres import schema as postgres_schema
-from ._postgres.source import aapply
+from ._postgres.source import aapply, aread
 from ._postgres.steps import Steps, T
 from ._sqlalchemy import unscoped
 from .connections import NoTransaction, runner
 from .event import Enqueued, Event, Key, Payload, Row, Time, Version, statement_event
 from .statement import Args
 
-__all__ = ["AsyncConnection", "cancel", "enqueue", "enqueue_many", "enqueue_statement", "migrate"]
+__all__ = ["AsyncConnection", "cancel", "enqueue", "enqueue_many", "enqueue_statement", "job_status", "migrate"]
 
 
 class _SQLAlchemy(Protocol):
@@ -121,11 +123,26 @@ async def enqueue_many(conn: AsyncConnection, events: Iterable[Event]) -> list[E
 
 
 async def cancel(
-    conn: AsyncConnection, id: str | UUID | None = None, *, topic: str | None = None, dedup_key: str | None = None
+    conn: AsyncConnection,
+    id: str | UUID | None = None,
+    *,
+    topic: str | None = None,
+    dedup_key: str | None = None,
+    stop: bool = False,
 ) -> bool:
-    """Cancels a scheduled event in the transaction that is open on ``conn``; see :func:`litepost.cancel`."""
-    selected = cancel_columns(id, topic, dedup_key)
-    return await _run(conn, postgres.cancel(selected), lambda sync: write_cancel(runner(sync), selected))
+    """Cancels an event or a job in the transaction that is open on ``conn``; see :func:`litepost.cancel`."""
+    selected = cancel_columns(id, topic, dedup_key, stop)
+    return await _run(conn, postgres.cancel(selected, stop), lambda sync: write_cancel(runner(sync), selected, stop))
+
+
+async def job_status(conn: AsyncConnection | AsyncEngine | _AsyncpgPool, id: str | UUID | None) -> JobStatus | None:
+    """The status of a tracked job; see :func:`litepost.job_status`. Also takes an engine or asyncpg pool."""
+    source = unscoped(conn)
+    if drivers.is_asynchronous(source) or drivers.is_asyncpg_pool(source):
+        return await aread(source, postgres_status(id))
+    if not is_asynchronous(source):
+        raise TypeError("this is not an asynchronous connection or engine; use litepost.job_status(...)")
+    return await _on_sync_side(source, lambda sync: sync_job_status(sync, id))
 
 
 async def migrate(
@@ -137,13 +154,18 @@ async def migrate(
         return schema.Migrated(*await aapply(source, postgres_schema.migrate()))
     if not is_asynchronous(source):
         raise TypeError("this is not an asynchronous connection or engine; use litepost.migrate(...)")
+    return await _on_sync_side(source, lambda sync: schema.migrate(sync, busy_timeout=busy_timeout))
+
+
+async def _on_sync_side(source: Any, work: Callable[[Any], T]) -> T:
+    """Calls ``work`` with the synchronous object behind one of SQLAlchemy or aiosqlite."""
     if hasattr(source, "run_sync"):
-        return await source.run_sync(schema.migrate, busy_timeout=busy_timeout)
+        return await source.run_sync(work)
     if hasattr(source, "sync_engine"):
         from sqlalchemy.util import greenlet_spawn
 
-        return await greenlet_spawn(schema.migrate, source.sync_engine, busy_timeout=busy_timeout)
-    return await source._execute(schema.migrate, source._conn, busy_timeout=busy_timeout)
+        return await greenlet_spawn(work, source.sync_engine)
+    return await source._execute(work, source._conn)
 
 
 async def _write(conn: Any, rows: list[Row]) -> list[Enqueued]:

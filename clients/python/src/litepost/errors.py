@@ -23,6 +23,7 @@ __all__ = [
     "ForeignObject",
     "SchemaDamaged",
     "WrongProcess",
+    "Cancelled",
 ]
 
 
@@ -122,6 +123,10 @@ class WrongProcess(LitepostError):
     hint = "begin a new transaction in the child process"
 
 
+class Cancelled(BaseException):
+    """Raised by ``progress`` in a job that must stop. Not an ``Exception``, so that it is not caught by mistake."""
+
+
 _GUARD = "litepost: "
 _FULL = re.compile(r"outbox is full: (max_pending(?:_bytes)?) is (\d+)")
 
@@ -156,6 +161,13 @@ def cannot_cancel() -> LitepostError:
     """The database has no outbox, or one of a storage format without cancellations."""
     error = NotMigrated("the database has no litepost_relay_cancel table; nothing was cancelled")
     error.hint = "upgrade every relay, then run `litepost migrate`, or litepost.migrate(...) in Python"
+    return error
+
+
+def cannot_track() -> LitepostError:
+    """The database has no outbox, or one without the objects for tracked jobs."""
+    error = NotMigrated("the database has no tables for tracked jobs")
+    error.hint = "run `litepost migrate`, litepost.migrate(...) in Python, or `manage.py migrate` in Django"
     return error
 
 

@@ -177,6 +177,18 @@ def make_row(
     )
 
 
+def to_millis(stored: int | None) -> int:
+    """A stored time in milliseconds, or 0 for none. As in the SQL contract, a number's size gives its unit."""
+    stored = stored or 0
+    if 10**9 <= stored < 10**11:
+        return stored * 1000
+    if 12 * 10**14 <= stored < 4 * 10**15:
+        return stored // 10**3
+    if 12 * 10**17 <= stored < 4 * 10**18:
+        return stored // 10**6
+    return stored
+
+
 def _topic(topic: str) -> str:
     text = _text(topic, "topic")
     # The database's triggers must accept litepost's own events, so they cannot check this.

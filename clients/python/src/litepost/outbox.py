@@ -127,10 +127,17 @@ class Outbox:
         with self.transaction() as connection:
             return write_many(runner(connection), rows)
 
-    def cancel(self, id: str | UUID | None = None, *, topic: str | None = None, dedup_key: str | None = None) -> bool:
-        """Cancels a scheduled event and commits; see :func:`litepost.cancel`."""
+    def cancel(
+        self,
+        id: str | UUID | None = None,
+        *,
+        topic: str | None = None,
+        dedup_key: str | None = None,
+        stop: bool = False,
+    ) -> bool:
+        """Cancels a scheduled event or a tracked job, and commits; see :func:`litepost.cancel`."""
         with self.transaction() as connection:
-            return cancel(connection, id, topic=topic, dedup_key=dedup_key)
+            return cancel(connection, id, topic=topic, dedup_key=dedup_key, stop=stop)
 
     @contextmanager
     def transaction(self) -> Generator[sqlite3.Connection]:

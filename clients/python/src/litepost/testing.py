@@ -21,13 +21,13 @@ from . import _delivery, _migration
 from ._async_engine import accept_async_engine, bypass_pool
 from ._compatibility import require_known
 from ._database import AsyncEngine, Database, Source, opened
+from ._delivery_jobs import Relay
 from ._postgres import schema as postgres_schema
 from ._postgres import testing as postgres
 from ._postgres.source import apply, is_postgres
 from .errors import NotMigrated, not_a_test_database
-from .event import Event, Key, Payload
+from .event import Event, Key, Payload, to_millis
 from .handler import Event as HandlerEvent
-from .handler import Permanent
 
 __all__ = ["OutboxFixture", "StoredEvent", "assert_enqueued", "deliver", "events", "reset"]
 
@@ -72,7 +72,7 @@ def events(
 @accept_async_engine
 def _matching_events(database: Source, wanted: dict[str, str | None]) -> list[StoredEvent]:
     rows = _rows(database)
-    cancelled = _delivery.cancelled(database, rows)
+    cancelled = _delivery.cancelled(database, rows) | _delivery.cancelled_jobs(database, rows)
     return [
         _stored({**row, "cancelled": row["seq"] in cancelled})
         for row in rows
@@ -132,44 +132,50 @@ def deliver(
     That includes the events which the handler enqueues, and scheduled ones that are due by ``now``. An exception is
     raised to the caller, and leaves its event pending unless it is ``Permanent``. For Django's tasks, pass
     ``litepost.django.tasks.run`` and ``"tasks.*"``.
+
+    Tracked jobs get their statuses. The ``on_dead`` hook of a job that has raised ``Permanent`` runs in the next call.
     """
     delivered: list[StoredEvent] = []
     with bypass_pool(database), closing(_delivery.Caller(handler)) as caller:
-        rows = _pending(database, topic, now)
+        relay = Relay(database, caller)
+        rows = _pending(database, relay, topic, now)
         for _ in range(len(rows) + _ROUNDS_MAX):
             if not rows:
                 return delivered
             for row in rows:
                 # An earlier call may have cancelled a scheduled event, or enqueued one that precedes it.
-                if row is not rows[0] and _delivery.to_millis(row["deliver_after"]) > time.time() * 1000:
+                if row is not rows[0] and to_millis(row["deliver_after"]) > time.time() * 1000:
                     break
-                try:
-                    caller.call(_delivery.handler_event(row))
-                except Permanent:
-                    _delivery.mark_done(database, row["seq"])
-                    raise
-                _delivery.mark_done(database, row["seq"])
-                delivered.append(_stored(row))
-            rows = _pending(database, topic, now)
+                if relay.deliver(row):
+                    delivered.append(_stored(row))
+            rows = _pending(database, relay, topic, now)
     raise RuntimeError("the handler keeps enqueuing events; pass a topic, or an earlier `now`")
 
 
-@accept_async_engine
-def _pending(database: Source, topic: str, now: datetime | None) -> list[dict[str, Any]]:
-    """The events that a relay would deliver by ``now``, scheduled ones last."""
+def _pending(database: Source | AsyncEngine, relay: Relay, topic: str, now: datetime | None) -> list[dict[str, Any]]:
+    """The events that a relay would deliver by ``now``: those of hooks first, and scheduled ones last."""
     # Rounded up, as a stored `deliver_after` may be.
     present = time.time() * 1000 + 1
     until = max(present, now.timestamp() * 1000 + 1) if now else present
 
     def sent_at(row: dict[str, Any]) -> float:
-        return max(present, _delivery.to_millis(row["deliver_after"]))
+        return max(present, to_millis(row["deliver_after"]))
 
     def has_expired(row: dict[str, Any]) -> bool:
-        return 0 < _delivery.to_millis(row["expires_at"]) <= sent_at(row)
+        return 0 < to_millis(row["expires_at"]) <= sent_at(row)
 
-    rows = [row for row in _delivery.unhandled(database, _rows(database)) if _delivery.matches(topic, row["topic"])]
-    due = [row for row in rows if sent_at(row) <= until]
-    return sorted((row for row in due if not has_expired(row)), key=sent_at)
+    rows, unhandled = _rows_of_topic(database, topic)
+    due = [row for row in unhandled if sent_at(row) <= until]
+    for row in filter(has_expired, due):
+        relay.expire(row)
+    return relay.waiting_hooks(rows) + sorted((row for row in due if not has_expired(row)), key=sent_at)
+
+
+@accept_async_engine
+def _rows_of_topic(database: Source, topic: str) -> tuple[list[dict[str, Any]], list[dict[str, Any]]]:
+    """All of them, and those that are neither done nor cancelled."""
+    rows = [row for row in _rows(database) if _delivery.matches(topic, row["topic"])]
+    return rows, _delivery.unhandled(database, rows)
 
 
 def reset(database: Source | AsyncEngine, *, force: bool = False) -> None:
@@ -214,6 +220,7 @@ def _install_outbox(database: Source) -> None:
 
 def _empty(db: Database, version: int) -> None:
     tables = [name for name in _migration.tables(version) if name not in ("litepost_schema", "litepost_meta")]
+    tables += _migration.job_tables(db)
     names = ", ".join(f"'{name}'" for name in tables)
     triggers = f"FROM main.sqlite_master WHERE type = 'trigger' AND lower(tbl_name) IN ({names}) ORDER BY rowid"
     definitions = db.column(f"SELECT sql {triggers}")

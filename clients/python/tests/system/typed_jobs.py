@@ -44,6 +44,31 @@ def invoice(event: Event, cents: int) -> None:
     print(event.id, cents)
 
 
+@jobs.job(track=True)
+def import_file(upload_id: int, *, strict: bool = False) -> dict[str, int]:
+    litepost.progress({"percent": 40})
+    return {"rows": 212}
+
+
+@import_file.on_dead
+def import_died(dead: litepost.DeadJob, upload_id: int, *, strict: bool = False) -> None:
+    print(dead.id.upper(), dead.reason.upper(), dead.error, dead.attempts + 1)
+
+
+@send_survey.on_dead
+async def survey_died(dead: litepost.DeadJob, email: str) -> None: ...
+
+
+@charge.on_dead
+def charge_died(dead: litepost.DeadJob, cents: int) -> None: ...
+
+
+def hook_with_another_type(dead: litepost.DeadJob, cents: str) -> None: ...
+def hook_with_another_name(dead: litepost.DeadJob, euros: int) -> None: ...
+def hook_without_arguments(dead: litepost.DeadJob) -> None: ...
+def hook_without_dead_job(cents: int) -> None: ...
+
+
 @contextlib.asynccontextmanager
 async def traced(event: Event) -> AsyncGenerator[str]:
     yield event.id
@@ -67,6 +92,13 @@ async def use(db: sqlite3.Connection, session: Session, async_session: AsyncSess
     charge(Event(), 1)
     testing.deliver(db, jobs)
 
+    job_id = import_file.enqueue(db, 7).id
+    status = litepost.job_status(session, job_id) or await litepost.aio.job_status(async_session, job_id)
+    if status and not status.finished and status.state != "running":
+        litepost.cancel(db, job_id, stop=True)
+    litepost.cancel(db, topic=import_file.topic, dedup_key=f"{import_file.name}:7")
+    await survey_died(litepost.DeadJob("7", "expired", None, 0), "ada@example.com")
+
 
 async def mistakes(session: Session, async_session: AsyncSession, order_id: UUID) -> None:
     send_receipt.enqueue(session, 7)  # type: ignore[arg-type]
@@ -84,4 +116,10 @@ async def mistakes(session: Session, async_session: AsyncSession, order_id: UUID
     jobs.job(retry_delay="1m")  # type: ignore[call-overload]
     jobs.job(unique="yes")  # type: ignore[call-overload]
     jobs.around = contextlib.nullcontext()  # type: ignore[assignment]
+    jobs.job(track="yes")  # type: ignore[call-overload]
+    charge.on_dead(hook_with_another_type)  # type: ignore[arg-type]
+    charge.on_dead(hook_with_another_name)  # type: ignore[arg-type]
+    charge.on_dead(hook_without_arguments)  # type: ignore[arg-type]
+    charge.on_dead(hook_without_dead_job)  # type: ignore[arg-type]
+    litepost.job_status(session, 7)  # type: ignore[arg-type]
     charge(1)  # type: ignore[arg-type, call-arg]

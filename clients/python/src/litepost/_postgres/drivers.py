@@ -86,7 +86,7 @@ def synchronous(conn: Any) -> Driver:
             return _control(conn, sql)()
         return statement(conn, sql, values)
 
-    return Driver(execute, has_begun(conn))
+    return Driver(execute, has_begun(conn), conn.autocommit)
 
 
 def _psycopg(conn: Any, sql: str, values: Sequence[Any]) -> Rows:
@@ -108,8 +108,10 @@ def _on_cursor(cursor: Any, sql: str, values: Sequence[Any]) -> Rows:
     return cursor.fetchall() if cursor.description else []
 
 
-def asynchronous(conn: Any) -> Driver:
+def asynchronous(conn: Any, *, only_reads: bool = False) -> Driver:
     """For psycopg and asyncpg."""
+    # Not with asyncpg: outside a transaction, a pooler may run a statement elsewhere than it has prepared it.
+    autocommits = only_reads and getattr(conn, "autocommit", False)
 
     async def on_asyncpg(sql: str, values: Sequence[Any]) -> Any:
         if sql != "BEGIN":
@@ -122,7 +124,7 @@ def asynchronous(conn: Any) -> Driver:
     async def on_psycopg(sql: str, values: Sequence[Any]) -> Any:
         if sql in _CONTROL and not conn.autocommit:
             return None if sql == "BEGIN" else await _control(conn, sql)()
-        if sql != "BEGIN":
+        if sql != "BEGIN" and not only_reads:
             # Another task may have queued a rollback. A statement behind it would commit by itself.
             async with conn.lock:
                 require_transaction(conn)
@@ -132,7 +134,7 @@ def asynchronous(conn: Any) -> Driver:
                 await cursor.execute(*_percent(sql, values), prepare=False)
             return await cursor.fetchall() if cursor.description else None
 
-    return Driver(on_asyncpg if hasattr(conn, "is_in_transaction") else on_psycopg, has_begun(conn))
+    return Driver(on_asyncpg if hasattr(conn, "is_in_transaction") else on_psycopg, has_begun(conn), autocommits)
 
 
 def django(connection: Any) -> Driver:
@@ -142,7 +144,7 @@ def django(connection: Any) -> Driver:
         with connection.cursor() as cursor:
             return _on_cursor(cursor, sql, values)
 
-    return Driver(execute, connection.in_atomic_block or not connection.get_autocommit())
+    return Driver(execute, connection.in_atomic_block or not connection.get_autocommit(), autocommits=True)
 
 
 def sqlalchemy(connection: Any) -> Driver:

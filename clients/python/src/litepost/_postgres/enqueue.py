@@ -21,6 +21,9 @@ _ENQUEUE = (
 )
 # Drivers differ in how they report a row count. RETURNING a constant needs no SELECT privilege.
 _CANCEL = "INSERT INTO litepost_relay_cancel (id, topic, dedup_key) VALUES ($1::text, $2::text, $3::text) RETURNING 1"
+_CANCEL_JOB = "INSERT INTO litepost_relay_job_cancel (id, stop) VALUES ($1::text, $2::boolean) RETURNING 1"
+# NULL in an outbox without the objects for tracked jobs.
+_MAY_CANCEL_JOBS = "SELECT has_any_column_privilege(to_regclass('litepost_relay_job_cancel'), 'INSERT')"
 _NO_ACTIVE_TRANSACTION = "25P01"
 _UNDEFINED = ("42883", "42P01")
 
@@ -35,11 +38,21 @@ def write(rows: list[Row]) -> Steps[list[Enqueued]]:
     return (yield from _translated(_insert([_values(row) for row in rows])))
 
 
-def cancel(columns: tuple[str | None, ...]) -> Steps[bool]:
-    """Takes the id, the topic and the dedup_key. True if an event was cancelled."""
+def cancel(columns: tuple[str | None, ...], stop: bool) -> Steps[bool]:
+    """Takes the id, the topic and the dedup_key. True if an event was cancelled, or a job told to stop."""
     if any("\0" in value for value in columns if value is not None):
         raise EventRefused("a value has a NUL character, which PostgreSQL cannot store in text")
-    return len((yield from _translated(query(_CANCEL, *columns)))) > 0
+    return (yield from _translated(_cancel(columns, stop)))
+
+
+def _cancel(columns: tuple[str | None, ...], stop: bool) -> Steps[bool]:
+    if (yield from query(_CANCEL, *columns)):
+        return True
+
+    id = columns[0]
+    if id is None or not (yield from query(_MAY_CANCEL_JOBS))[0][0]:
+        return False
+    return len((yield from query(_CANCEL_JOB, id, stop))) > 0
 
 
 def _translated(steps: Steps[T]) -> Steps[T]:

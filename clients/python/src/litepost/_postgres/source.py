@@ -1,4 +1,4 @@
-"""Runs a maintenance operation on a URL, a connection, a session or an engine.
+"""Runs a maintenance operation or a query on a URL, a connection, a session or an engine.
 
 Invariant: a transaction of the caller's is joined, and never committed or rolled back.
 """
@@ -11,7 +11,7 @@ from typing import Any
 
 from .. import _sqlalchemy
 from . import drivers, url
-from .steps import Driver, Steps, T, arun, atomic, run
+from .steps import Driver, Steps, T, arun, atomic, reading, run
 
 
 def is_postgres(source: Any) -> bool:
@@ -40,6 +40,21 @@ async def aapply(source: Any, steps: Steps[T]) -> T:
             return await aapply(conn, steps)
     driver = drivers.asynchronous(source)
     return await arun(driver, atomic(driver, steps))
+
+
+def read(source: Any, steps: Steps[T]) -> T:
+    """Runs a single query, on a source for which ``is_postgres`` is true."""
+    with _opened(_sqlalchemy.unscoped(source)) as driver:
+        return run(driver, reading(driver, steps))
+
+
+async def aread(source: Any, steps: Steps[T]) -> T:
+    """The same for the sources of :func:`aapply`."""
+    if drivers.is_asyncpg_pool(source):
+        async with source.acquire() as conn:
+            return await aread(conn, steps)
+    driver = drivers.asynchronous(source, only_reads=True)
+    return await arun(driver, reading(driver, steps))
 
 
 def _url(source: Any) -> Any:

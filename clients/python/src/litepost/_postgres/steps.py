@@ -23,6 +23,8 @@ class Driver(NamedTuple):
     """Returns the rows, or an awaitable of them. The statements BEGIN, COMMIT and ROLLBACK work in every mode."""
     joined: bool
     """The caller has a transaction, although the driver may not have sent BEGIN yet."""
+    autocommits: bool = False
+    """A statement outside a transaction is safe to run, and begins none."""
 
 
 def run(driver: Driver, steps: Steps[T]) -> T:
@@ -68,6 +70,13 @@ def atomic(driver: Driver, steps: Steps[T]) -> Steps[T]:
     if driver.joined:
         return in_savepoint(steps)
     return _between("BEGIN", _read_committed(steps), "COMMIT", ("ROLLBACK",))
+
+
+def reading(driver: Driver, steps: Steps[T]) -> Steps[T]:
+    """For a single query. It leaves no transaction open that the caller has not begun."""
+    if driver.joined or driver.autocommits:
+        return steps
+    return _between("BEGIN", steps, "COMMIT", ("ROLLBACK",))
 
 
 def _read_committed(steps: Steps[T]) -> Steps[T]:

@@ -11,9 +11,11 @@ from django.db import DEFAULT_DB_ALIAS, connections
 from .._cancel import cancel as _cancel
 from .._enqueue import enqueue as _enqueue
 from .._enqueue import enqueue_many as _enqueue_many
+from .._job_status import JobStatus
+from .._job_status import job_status as _job_status
 from ..event import Enqueued, Event, Key, Payload, Time, Version
 
-__all__ = ["cancel", "enqueue", "enqueue_many"]
+__all__ = ["cancel", "enqueue", "enqueue_many", "job_status"]
 
 
 def enqueue(
@@ -54,10 +56,20 @@ def enqueue_many(events: Iterable[Event], *, using: str | None = None) -> list[E
 
 
 def cancel(
-    id: str | UUID | None = None, *, topic: str | None = None, dedup_key: str | None = None, using: str | None = None
+    id: str | UUID | None = None,
+    *,
+    topic: str | None = None,
+    dedup_key: str | None = None,
+    stop: bool = False,
+    using: str | None = None,
 ) -> bool:
-    """Cancels a scheduled event in the open ``transaction.atomic(using=using)`` block; see :func:`litepost.cancel`."""
-    return _cancel(_connection(using), id, topic=topic, dedup_key=dedup_key)
+    """Cancels an event or a job in the open ``transaction.atomic(using=using)`` block; see :func:`litepost.cancel`."""
+    return _cancel(_connection(using), id, topic=topic, dedup_key=dedup_key, stop=stop)
+
+
+def job_status(id: str | UUID | None, *, using: str | None = None) -> JobStatus | None:
+    """The status of a tracked job; see :func:`litepost.job_status`."""
+    return _job_status(_connection(using), id)
 
 
 def _connection(using: str | None) -> Any:
