@@ -62,7 +62,7 @@ pub(crate) enum Command {
     Resume(commands::pause::ResumeCommand),
     /// Retry blocked keys and an unavailable destination now
     Retry(commands::retry::RetryCommand),
-    /// Cancel a scheduled event before it is due
+    /// Cancel a scheduled event or a tracked job
     Cancel(commands::cancel::CancelCommand),
     /// Wait until all current events are delivered
     Drain(commands::drain::DrainCommand),

@@ -134,17 +134,12 @@ fn fault(error: &io::Error) -> CommandError {
     }
 }
 
-/// A table without borders that fits the terminal, or 80 columns elsewhere.
+/// A table without borders that fits the terminal. Elsewhere each row is one line, for `grep` and `awk`.
 pub(crate) fn table<'a>(head: impl IntoIterator<Item = &'a str>) -> Table {
-    const WIDTH_ELSEWHERE: u16 = 80;
+    let arrangement =
+        if io::stdout().is_terminal() { ContentArrangement::Dynamic } else { ContentArrangement::Disabled };
     let mut table = Table::new();
-    table
-        .load_style(presets::NOTHING)
-        .set_content_arrangement(ContentArrangement::Dynamic)
-        .set_header(Vec::from_iter(head));
-    if !io::stdout().is_terminal() {
-        table.set_width(WIDTH_ELSEWHERE);
-    }
+    table.load_style(presets::NOTHING).set_content_arrangement(arrangement).set_header(Vec::from_iter(head));
     for column in table.column_iter_mut() {
         column.set_padding((0, 2));
     }

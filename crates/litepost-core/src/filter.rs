@@ -13,6 +13,10 @@ pub const INTERNAL_TOPIC_PREFIX: &str = "$litepost.";
 #[doc(hidden)]
 pub const REPLICATION_TOPIC: &str = "$litepost.rows";
 
+/// The topic of the events that call a dead job's hook. Each is addressed to one sink.
+#[doc(hidden)]
+pub const DEAD_JOB_TOPIC: &str = "$litepost.dead";
+
 /// Whether `topic` is reserved for litepost's own events.
 #[must_use]
 pub fn is_internal_topic(topic: &str) -> bool {

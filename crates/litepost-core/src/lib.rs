@@ -24,8 +24,8 @@ mod units;
 pub use applied::{AppliedEvents, FormerLaneWatermarks};
 pub use event::{Event, EventRef, LogChunk, Payload};
 pub use filter::{
-    HeaderFilter, INTERNAL_TOPIC_PREFIX, REPLICATION_TOPIC, TopicFilter, TopicPattern, TopicPatternError, is_for,
-    is_internal_topic, is_statement,
+    DEAD_JOB_TOPIC, HeaderFilter, INTERNAL_TOPIC_PREFIX, REPLICATION_TOPIC, TopicFilter, TopicPattern,
+    TopicPatternError, is_for, is_internal_topic, is_statement,
 };
 pub use headers::{header_text, headers};
 pub use hint::{Argument, DbDirTest, Hint, HintPiece, HintScope, HintSpan, OutboxFlag, quoted};

@@ -61,6 +61,8 @@ pub struct DispatcherSettings {
     pub pulse: RelayHeartbeats,
     /// Stops all lanes gracefully.
     pub stop: CancellationToken,
+    /// Cancelled some time after `stop`. The deliveries in flight are then interrupted, and use no attempt.
+    pub abort: CancellationToken,
     /// Whether lanes end when they have nothing to deliver.
     pub until_idle: bool,
     /// The timeout of the drain that ends `run -- COMMAND`, if this is one. It skips the lanes that another relay serves.
@@ -606,6 +608,7 @@ impl<'a> Dispatcher<'a> {
             writer: self.open_outbox.writer.handle(),
             coverage: self.open_outbox.coverage.clone(),
             stop,
+            abort: self.settings.abort.clone(),
             until_idle: self.settings.until_idle,
             final_drain: self.settings.final_drain,
             on_copy: self.settings.on_copy,

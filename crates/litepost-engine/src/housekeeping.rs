@@ -59,6 +59,15 @@ pub struct HousekeepingCarryover {
     pub until: Millis,
 }
 
+/// No index orders the statuses of jobs by age, so they are examined in passes, this many per `retain_jobs`.
+const JOB_PASSES_PER_PERIOD: i64 = 10;
+const JOB_PASS_EVERY_MS_MAX: i64 = 3_600_000;
+
+enum JobsPass {
+    DueAt(Millis),
+    ContinuesAfter(String),
+}
+
 /// The housekeeping of one file.
 pub struct Housekeeping {
     keep: RetentionPolicy,
@@ -94,6 +103,8 @@ pub struct Housekeeping {
     check_limits_at: Millis,
     /// Until then, a round inspects only one batch of set-aside events.
     aside_rests_until: Millis,
+    /// The pruning of the statuses of jobs.
+    jobs_pass: JobsPass,
 }
 
 impl Housekeeping {
@@ -119,6 +130,7 @@ impl Housekeeping {
             deferred_until: None,
             check_limits_at: Millis(0),
             aside_rests_until: clock::mono(),
+            jobs_pass: JobsPass::DueAt(clock::mono()),
         }
     }
 
@@ -264,7 +276,27 @@ impl Housekeeping {
         }
         self.deleted(rows, batches);
         let more_pruning = if writes_rarely { batches == PRUNE_BATCHES } else { rows > 0 };
-        more_pruning || unwritten > 0 || more_aside || more_removed
+        let more_jobs = self.prune_jobs(store);
+        more_pruning || unwritten > 0 || more_aside || more_removed || more_jobs
+    }
+
+    /// Deletes some of the expired statuses of jobs. True when there may be more to do.
+    fn prune_jobs(&mut self, store: &mut dyn LaneWrite) -> bool {
+        let Some(retain_ms) = self.keep.retain_jobs_ms else { return false };
+        let after = match &self.jobs_pass {
+            JobsPass::DueAt(due_at) if clock::mono() < *due_at => return false,
+            JobsPass::DueAt(_) => "",
+            JobsPass::ContinuesAfter(id) => id,
+        };
+
+        let next = litepost_store::jobs::prune_some(store.stored(), after, clock::wall().plus(-retain_ms));
+        let next = next.unwrap_or_else(|error| {
+            self.log_error(&error, "cannot prune the statuses of jobs");
+            None
+        });
+        let next_pass_at = clock::mono().plus((retain_ms / JOB_PASSES_PER_PERIOD).min(JOB_PASS_EVERY_MS_MAX));
+        self.jobs_pass = next.map_or(JobsPass::DueAt(next_pass_at), JobsPass::ContinuesAfter);
+        matches!(self.jobs_pass, JobsPass::ContinuesAfter(_))
     }
 
     /// True when there may be more to do.

@@ -154,6 +154,8 @@ pub(crate) struct LaneTask {
     pub(crate) coverage: TopicCoverage,
     /// Shared by the lanes of the destination.
     pub(crate) stop: CancellationToken,
+    /// See [`crate::DispatcherSettings::abort`].
+    pub(crate) abort: CancellationToken,
     pub(crate) until_idle: bool,
     /// See [`crate::DispatcherSettings::final_drain`].
     pub(crate) final_drain: Option<Duration>,
@@ -456,6 +458,7 @@ impl LaneTask {
             ordering: self.config.ordering,
             token: lease.token,
             deadline: self.deadline,
+            abort: self.abort.clone(),
             batch_events: self.batch_events,
             topics: Vec::new(),
             acked: standing.settled.0,

@@ -14,7 +14,7 @@ use litepost_core::pipeline::Settlement;
 use litepost_store::breaker::BreakerState;
 use litepost_store::lanes::{Lease, LeaseClaim, LeaseHeartbeat, LeaseResponse, SettlementOutcome};
 use litepost_store::loss::LossReport;
-use litepost_store::{LaneError, LaneWrite, LoadedLane, StoreError};
+use litepost_store::{LaneError, LaneWrite, LoadedLane, StoreError, jobs};
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
@@ -199,6 +199,18 @@ impl WriterHandle {
                 tracing::warn!(
                     error = error.explain().render(worker.outbox.hint_scope()),
                     "cannot record the disputed epoch"
+                );
+            }
+        });
+    }
+
+    /// Stores the jobs with a hook that a sink's process has named ([`jobs::save_hooks`]). Does not wait.
+    pub(crate) fn save_hooks(&self, state_name: Arc<str>, hooks: Option<Arc<[String]>>) {
+        self.queue_call(move |worker| {
+            if let Err(error) = jobs::save_hooks(worker.connection.lanes().stored(), &state_name, hooks.as_deref()) {
+                tracing::debug!(
+                    error = error.explain().render(worker.outbox.hint_scope()),
+                    "cannot record a sink's jobs"
                 );
             }
         });

@@ -14,8 +14,8 @@ use litepost_store::operations::AuditAttribution;
 use litepost_store::{Snapshot, StoreError, clock};
 use serde_json::Value as Json;
 
+use crate::charset::replace_nul;
 use crate::db::{Db, Params, RowColumns as _};
-use crate::lanes::replace_nul;
 use crate::snapshot::{PostgresSnapshot, SqlConditions};
 use crate::{PostgresStore, lock, schema};
 

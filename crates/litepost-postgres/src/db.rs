@@ -24,6 +24,7 @@ pub(crate) use self::access::DatabaseAccess;
 use self::connection::ServerConnection;
 pub(crate) use self::pool::ConnectionPurpose;
 use self::pool::{BorrowedConnection, SILENT_SERVER_MESSAGE};
+use crate::charset::Charset;
 
 /// Opens a connection and spawns its task on the current runtime. The error must contain no secret.
 pub type ConnectFn = Arc<dyn Fn() -> BoxFuture<'static, Result<Client, String>> + Send + Sync>;
@@ -82,6 +83,7 @@ pub(crate) struct Db {
     /// The connection of the open transaction, unless it is lost.
     loan: RefCell<Option<BorrowedConnection>>,
     in_transaction: Cell<bool>,
+    charset: Cell<Option<Charset>>,
     /// Whether [`Db::query_text_row`] tries [`Db::call_in_batch`] first.
     pub(crate) batches_with_other_outboxes: Cell<bool>,
 }
@@ -113,6 +115,7 @@ impl Db {
             purpose,
             loan: RefCell::new(None),
             in_transaction: Cell::new(false),
+            charset: Cell::new(None),
             batches_with_other_outboxes: Cell::new(false),
         };
 
@@ -128,6 +131,18 @@ impl Db {
 
     pub(crate) fn access(&self) -> &DatabaseAccess {
         &self.access
+    }
+
+    /// The characters that the database accepts. Only the first call asks the server.
+    pub(crate) fn charset(&self) -> Result<Charset, StoreError> {
+        if let Some(charset) = self.charset.get() {
+            return Ok(charset);
+        }
+
+        let is_utf8 = self.query_value("connecting", "SELECT getdatabaseencoding() = 'UTF8'", &[])? == Some(true);
+        let charset = if is_utf8 { Charset::Unicode } else { Charset::Ascii };
+        self.charset.set(Some(charset));
+        Ok(charset)
     }
 
     /// Whether this process sequences several outboxes through this login.

@@ -284,7 +284,7 @@ fn is_storable(column: &str, value: &StoredValue) -> bool {
 fn row_to_json(row: &TransferredRow) -> Json {
     let to_json = |column: &str, value: &StoredValue| match (value, as_bytes(value)) {
         (_, Some(bytes)) if column == "payload" => format!("\\x{}", hex::encode(bytes)).into(),
-        (_, Some(bytes)) => lanes::replace_nul(&String::from_utf8_lossy(bytes)).into(),
+        (_, Some(bytes)) => crate::charset::replace_nul(&String::from_utf8_lossy(bytes)).into(),
         (StoredValue::Integer(number), _) => (*number).into(),
         _ => Json::Null,
     };

@@ -14,7 +14,6 @@ mod routes;
 mod settle;
 pub(crate) mod tally;
 
-use std::borrow::Cow;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -22,6 +21,7 @@ use std::time::{Duration, Instant};
 use litepost_core::pipeline::Settlement;
 use litepost_core::{LaneAssignment, Millis, Seq};
 use litepost_store::StoredState;
+use litepost_store::jobs::{JobWrite, JobWriteOutcome};
 use litepost_store::lanes::{
     AsideCleanupReport, HandoverRequest, Lease, LeaseClaim, LeaseHeartbeat, LeaseResponse, PruneReport,
     RetentionPolicy, SettlementOutcome, StartPosition,
@@ -33,12 +33,13 @@ use tokio_postgres::Row;
 
 pub(crate) use self::aside::restore_pruned_event;
 pub(crate) use self::events::{each_envelope, envelope, visit_hashes};
-pub(crate) use self::lease::{StoredLeases, decode_leases, leases_sql, read_handover_requests};
+pub(crate) use self::lease::{DATABASE_IS_NOT_A_COPY, StoredLeases, decode_leases, leases_sql, read_handover_requests};
 pub(crate) use self::load::{
     count_blocked, load_lane, read_assignment, read_decisions, read_former_assignments, read_scheduled,
 };
 pub(crate) use self::settle::upsert_blocked_group;
 use crate::PostgresStore;
+use crate::charset::Charset;
 use crate::db::{ConnectionPurpose, Db, RowColumns as _};
 use crate::idle::{CachedResult, IdleCache};
 
@@ -62,9 +63,7 @@ struct PostgresLaneWriter {
 
 pub(crate) fn open(store: &PostgresStore) -> Result<Box<dyn LaneWrite>, StoreError> {
     let db = store.open_delivery_db(ConnectionPurpose::Delivery)?;
-    let is_utf8 = db.query_value("connecting", "SELECT getdatabaseencoding() = 'UTF8'", &[])? == Some(true);
-    // In another encoding only ASCII is certain to be accepted, so error messages are escaped before they are stored.
-    let charset = if is_utf8 { Charset::Unicode } else { Charset::Ascii };
+    let charset = db.charset()?;
 
     Ok(Box::new(PostgresLaneWriter {
         db,
@@ -87,29 +86,6 @@ impl PostgresStore {
         let tx = crate::lock::begin_locked(&db, "setting the retention of unrouted events")?;
         routing::set_retention(&db, retention)?;
         tx.commit()
-    }
-}
-
-/// Replaces NUL, which PostgreSQL cannot store in text.
-pub(crate) fn replace_nul(text: &str) -> Cow<'_, str> {
-    if text.contains('\0') { text.replace('\0', "\u{fffd}").into() } else { text.into() }
-}
-
-/// The characters that the database is certain to accept.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Charset {
-    Unicode,
-    Ascii,
-}
-
-impl Charset {
-    /// A destination's message, changed so that storing it cannot fail.
-    fn escape_unsupported(self, text: &str) -> String {
-        let text = replace_nul(text);
-        if self == Self::Unicode {
-            return text.into_owned();
-        }
-        text.chars().map(|c| if c.is_ascii() { c.to_string() } else { c.escape_unicode().to_string() }).collect()
     }
 }
 
@@ -188,6 +164,15 @@ impl LaneWrite for PostgresLaneWriter {
 
     fn claim_scheduled(&mut self, destination: &str, seqs: &[Seq]) -> Result<Option<Vec<Seq>>, StoreError> {
         crate::cancelled::claim(&self.db, destination, seqs)
+    }
+
+    fn write_jobs(
+        &mut self,
+        lease: &Lease,
+        writes: &[JobWrite],
+        now_wall: Millis,
+    ) -> Result<Vec<JobWriteOutcome>, StoreError> {
+        litepost_store::jobs::write(&self.db, lease, writes, now_wall)
     }
 
     fn settle(

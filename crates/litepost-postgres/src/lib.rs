@@ -16,6 +16,7 @@
 mod admin;
 mod browse;
 mod cancelled;
+mod charset;
 pub mod contract;
 mod db;
 mod enqueue;
@@ -23,6 +24,7 @@ mod health;
 mod identity;
 mod idle;
 mod import;
+mod jobs;
 mod lanes;
 mod limits;
 mod lock;

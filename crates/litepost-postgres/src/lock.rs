@@ -10,7 +10,7 @@ use tokio_postgres::Row;
 use crate::db::{Db, Params, TextRow, Tx};
 
 const LOCK_SQL: &str = "SELECT pg_advisory_xact_lock(1819308917, 'litepost_cursor'::regclass::oid::int)";
-const LAZY_COMMIT_SQL: &str = "SET LOCAL synchronous_commit = off";
+pub(crate) const LAZY_COMMIT_SQL: &str = "SET LOCAL synchronous_commit = off";
 
 /// The state tables are cached, and probed once per event. By default the planner would scan a small one each time.
 pub(crate) const PLANNER_SETTINGS: &str =

@@ -39,6 +39,9 @@ const MIGRATIONS: [Migration; VERSION as usize] = [
     },
 ];
 
+/// The objects for tracked jobs. They belong to no version: [`VERSION`] works without them, and `migrate` adds and repairs them.
+const JOB_OBJECTS: &str = include_str!("../sql/jobs.sql");
+
 const CHECKING: &str = "checking the schema";
 const MIGRATING: &str = "migrating";
 const VERSION_ROW: &str = "the row of litepost_schema";
@@ -150,7 +153,7 @@ pub struct MigrationReport {
 
 /// The whole schema as SQL, for migration tools. Run it in one transaction, in a schema without litepost tables.
 pub fn ddl() -> String {
-    all_scripts(&MIGRATIONS).collect::<Vec<_>>().join("\n")
+    all_scripts(&MIGRATIONS).chain([JOB_OBJECTS]).collect::<Vec<_>>().join("\n")
 }
 
 fn all_scripts(migrations: &[Migration]) -> impl Iterator<Item = &'static str> {
@@ -192,6 +195,9 @@ impl PostgresStore {
                 }
                 // Running the routines again restores missing functions, triggers and first rows.
                 tx.execute_batch(MIGRATING, &routine_scripts(&MIGRATIONS[..installed_count]).collect::<String>())?;
+                if present_objects.iter().any(|object| object == "litepost_relay_job") {
+                    tx.execute_batch(MIGRATING, JOB_OBJECTS)?;
+                }
                 u32::try_from(installed_count).ok()
             }
             _ => Some(producer_version(&tx)?),
@@ -205,6 +211,9 @@ impl PostgresStore {
 
         let new_version = producer_version(&tx)?;
         if new_version == VERSION {
+            if !has_job_objects(&tx)? {
+                tx.execute_batch(MIGRATING, JOB_OBJECTS)?;
+            }
             tx.execute_batch(MIGRATING, MARK_EMPTIED_LOG_PRUNED)?;
         }
         tx.commit()?;
@@ -231,6 +240,11 @@ impl PostgresStore {
 
 fn list_present_objects(db: &Db) -> Result<Vec<String>, StoreError> {
     db.query(CHECKING, PRESENT_OBJECTS_SQL, &[])?.iter().map(|row| row.column(0)).collect()
+}
+
+fn has_job_objects(db: &Db) -> Result<bool, StoreError> {
+    let present_objects = list_present_objects(db)?;
+    Ok(created_object_names(JOB_OBJECTS).all(|name| present_objects.iter().any(|object| object == name)))
 }
 
 /// Compares the database's objects with those that the migrations create. Without the version table, an object that has
@@ -264,7 +278,8 @@ pub(crate) fn inspect_schema(db: &Db) -> Result<SchemaState, StoreError> {
     }
 
     // All objects exist. Look for a missing row, or an object that still refers to another schema.
-    let routine_names: Vec<&str> = routine_scripts(&MIGRATIONS).flat_map(created_object_names).collect();
+    let routine_names: Vec<&str> =
+        routine_scripts(&MIGRATIONS).chain([JOB_OBJECTS]).flat_map(created_object_names).collect();
     let sql = format!("SELECT *, false FROM ({MISSING_ROW_SQL}) m UNION ALL SELECT *, true FROM ({STALE_LINK_SQL}) u");
     Ok(match db.query_first(CHECKING, &sql, &[&routine_names])? {
         Some(row) if row.column(1)? => SchemaState::StaleLink { object: row.column(0)? },

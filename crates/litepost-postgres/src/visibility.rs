@@ -24,7 +24,7 @@ const SECURED_TABLE_SQL: &str = "SELECT relname::text, rolname::text, EXISTS (SE
 
 /// Fails if row-level security may hide rows of the outbox from this role.
 pub(crate) fn require_all_rows_visible(db: &Db) -> Result<(), StoreError> {
-    let tables_literal = format!("'{{{}}}'", crate::schema::table_names().join(","));
+    let tables_literal = format!("'{{{}}}'", crate::schema::table_names().join(",") + ",litepost_relay_job");
     // At most one table whose policies apply, preferably one that may hide rows. `t` is PostgreSQL's text for true.
     let secured_table = db.query_text_row(DOING, &SECURED_TABLE_SQL.replace("$1", &tables_literal))?;
     let hiding_table = match &secured_table[..] {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 pub use litepost_connect::settings::{SinkConfigError, SinkSettings};
 #[doc(hidden)]
-pub use litepost_engine::sink::DeliveryPreview;
+pub use litepost_engine::sink::{DeliveryPreview, HandlerConnection};
 pub use litepost_engine::sink::{
     Batch, LedgerAccess, LedgerRow, LedgerSelector, LogPeek, Sink, SinkCapabilities, SinkContext, SinkFactory,
     ledger_rows,

@@ -218,6 +218,10 @@ pub trait DecisionAdmin {
     /// Cancels scheduled events as a producer does. False if there was none to cancel.
     fn cancel(&self, cancellation: &Cancellation) -> Result<bool, StoreError>;
 
+    /// Cancels a tracked job as a producer does, or with `stop` asks a running one to stop. False if it has done neither.
+    /// Needs the table of tracked jobs.
+    fn cancel_job(&self, id: &str, stop: bool) -> Result<bool, StoreError>;
+
     /// Accepts a gap in the log, or extends the accepted gap that starts at `first`.
     fn accept_gap(&self, first: Seq, last: Seq, attribution: &AuditAttribution, now: Millis) -> Result<(), StoreError>;
 }

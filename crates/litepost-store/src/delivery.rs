@@ -9,6 +9,7 @@ use litepost_core::pipeline::{BlockedGroup, LaneState, OvertakingEvent, Schedule
 use litepost_core::{AppliedEvents, EventRef, LaneAssignment, LogChunk, Millis, Seq};
 
 use crate::horizon::LaneHorizon;
+use crate::jobs::{JobWrite, JobWriteOutcome};
 use crate::lanes::{
     AsideCleanupReport, CursorRow, HandoverRequest, Lease, LeaseClaim, LeaseHeartbeat, LeaseResponse, PruneReport,
     RetentionPolicy, SettlementOutcome, StartPosition,
@@ -213,6 +214,14 @@ pub trait LaneWrite: Send {
     /// Must precede the delivery of these scheduled events. Makes later cancellations of them fail, unless `destination` skips
     /// them, and returns those that are cancelled. `None` while a transaction that may have cancelled one is open.
     fn claim_scheduled(&mut self, destination: &str, seqs: &[Seq]) -> Result<Option<Vec<Seq>>, StoreError>;
+
+    /// Records steps of the lane's tracked jobs. Fails with [`StoreError::NotMigrated`] if the outbox has no table for them.
+    fn write_jobs(
+        &mut self,
+        lease: &Lease,
+        writes: &[JobWrite],
+        now_wall: Millis,
+    ) -> Result<Vec<JobWriteOutcome>, StoreError>;
 
     /// Saves the progress of several lanes in one transaction.
     fn settle(

@@ -286,6 +286,9 @@ pub enum StoreError {
         /// The operation that failed.
         doing: &'static str,
     },
+    /// A transaction that has cancelled a tracked job is still open, or has just committed.
+    #[error("an open transaction has cancelled the job")]
+    JobLocked,
     /// As [`StoreError::NotMigrated`], in a PostgreSQL database that has an outbox in another schema. Only the CLI gets it.
     #[doc(hidden)]
     #[error("the database has no litepost tables in the URL's schema, but another schema has an outbox: {selectors}")]
@@ -361,6 +364,7 @@ impl StoreError {
                 hint!("check the database URL, and that the server is running and accepts writes")
             }
             Self::Locked { .. } => LOCKED_HINT.into(),
+            Self::JobLocked => hint!("commit that transaction, or roll it back"),
             Self::Server { .. } => hint!("check the role's privileges and the server's log"),
         }
     }

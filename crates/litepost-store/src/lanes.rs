@@ -166,6 +166,8 @@ pub struct RetentionPolicy {
     /// How long receipts are kept, in milliseconds. If this is set, an event is pruned only once a receipt covers it,
     /// see [`crate::LaneWrite::write_receipts`]. With `None`, pruning does not wait for receipts.
     pub retain_receipts_ms: Option<i64>,
+    /// How long a tracked job's status is kept after its last change, in milliseconds; `None` keeps it for ever.
+    pub retain_jobs_ms: Option<i64>,
 }
 
 /// The result of one pruning transaction.

@@ -22,6 +22,7 @@ pub mod health;
 mod holder;
 #[doc(hidden)]
 pub mod horizon;
+pub mod jobs;
 pub mod lanes;
 pub mod lease;
 pub mod ledger;

@@ -6,6 +6,7 @@ use litepost_core::{Event, HintScope, Millis, Ordering, OrderingGroup, OrderingG
 use serde::Serialize;
 
 use crate::dead::DeadSummary;
+use crate::jobs::{self, JobStatus};
 use crate::lanes::DestinationFilter;
 use crate::routing::undelivered::{self, UndeliveredReason};
 use crate::routing::{FilterChange, has_taken};
@@ -50,6 +51,17 @@ pub struct EventStatus {
     pub created_at: Option<Millis>,
     /// Its state at each destination.
     pub destinations: Vec<StatusAtDestination>,
+    /// Its status, if it is a tracked job. That outlasts the event.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub job: Option<JobStatus>,
+}
+
+impl EventStatus {
+    /// Whether the outbox has the event, its dead letter or its job's status.
+    #[must_use]
+    pub fn is_found(&self) -> bool {
+        self.seq.is_some() || self.job.is_some()
+    }
 }
 
 /// The state of an event at one destination.
@@ -184,6 +196,7 @@ pub fn locate(
         kind: None,
         created_at: None,
         destinations: Vec::new(),
+        job: jobs::status(snapshot.stored(), id, crate::clock::wall())?,
     })
 }
 
@@ -199,6 +212,7 @@ pub fn locate_at(
         let may_be_stored = true;
         return Ok(Some(EventStatus {
             destinations: destination_statuses(snapshot, &event.id, seq, may_be_stored, filters, scope)?,
+            job: jobs::status(snapshot.stored(), &event.id, crate::clock::wall())?,
             id: event.id,
             found: LookupMethod::ByScan,
             rows_read: 0,
@@ -245,6 +259,7 @@ fn status_from_dead_letter(
     let may_be_stored = false;
     Ok(Some(EventStatus {
         destinations: destination_statuses(snapshot, &id, seq, may_be_stored, filters, scope)?,
+        job: jobs::status(snapshot.stored(), &id, crate::clock::wall())?,
         id,
         found: LookupMethod::AmongDead,
         rows_read: 0,

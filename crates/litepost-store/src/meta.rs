@@ -152,6 +152,8 @@ families! {
         "The destination's `start` in milliseconds, if that was in the future at its registration";
     fn shared_pauses(state_name: &str) = "shared_pauses:{state_name}", Destination, Stays,
         "JSON: the `kind`, `name` and `paused_at` of the pauses that were set for all of the destination's files";
+    fn jobs(state_name: &str) = "jobs:{state_name}", Destination, Moves,
+        "JSON: the names of the jobs that have a hook, if the sink's last process ran jobs";
     fn former_names(state_name: &str) = "former_names:{state_name}", Destination, Moves, "JSON: the destination's earlier names";
     fn name_takeover(state_name: &str) = "name_takeover:{state_name}", Destination, Moves,
         "JSON: the destination's rename to a name that was in use before";

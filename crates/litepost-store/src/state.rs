@@ -9,6 +9,7 @@ use serde_json::Value as Json;
 
 use crate::StoreError;
 use crate::health::ReachedLimit;
+use crate::jobs::JobTable;
 use crate::lanes::{CursorRow, Lease, holder_is_gone};
 use crate::operations::AuditAttribution;
 use crate::snapshot::DeadRead;
@@ -125,7 +126,7 @@ pub struct DistinctEventKinds {
 }
 
 /// One connection. Ranges exclude `after` and include `last`.
-pub trait StoredState {
+pub trait StoredState: JobTable {
     /// Begins a transaction in which all reads see one state.
     fn begin_read(&self, doing: &'static str) -> Result<Box<dyn StateTransaction + '_>, StoreError>;
 

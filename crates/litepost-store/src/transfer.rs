@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use crate::StoredValue;
 
 /// The tables that hold an outbox, without their prefix `litepost_`. `outbox` is the log.
-pub const TABLES: [&str; 18] = [
+pub const TABLES: [&str; 19] = [
     "meta",
     "outbox",
     "aside",
@@ -24,7 +24,11 @@ pub const TABLES: [&str; 18] = [
     "unrouted",
     "settled",
     "relay_cancelled",
+    JOB_TABLE,
 ];
+
+/// The only one of [`TABLES`] that an outbox may lack.
+pub const JOB_TABLE: &str = "relay_job";
 
 /// A row by column name. An event also has `is_binary`, and `is_normalized` if the store has replaced an empty value.
 pub type TransferredRow = BTreeMap<String, StoredValue>;

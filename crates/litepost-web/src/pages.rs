@@ -11,6 +11,7 @@ mod dead;
 mod dead_letter;
 mod destination;
 mod events;
+mod job;
 mod overview;
 pub(crate) mod parts;
 mod payload;

@@ -58,6 +58,6 @@ pub(crate) fn restore_dead_letter_event(tx: &Connection, dead_id: i64) -> Result
 }
 
 /// Decodes invalid UTF-8 the way the log reader does, so that the names of ordering groups match.
-fn lossy_text<'a>(row: &'a rusqlite::Row<'_>, column: usize) -> Option<std::borrow::Cow<'a, str>> {
+pub(crate) fn lossy_text<'a>(row: &'a rusqlite::Row<'_>, column: usize) -> Option<std::borrow::Cow<'a, str>> {
     row.get_ref_unwrap(column).as_bytes().ok().map(String::from_utf8_lossy)
 }

@@ -6,7 +6,7 @@
 use litepost_core::{INTERNAL_TOPIC_PREFIX, Seq, change, hint};
 use litepost_store::StoredValue;
 use litepost_store::meta;
-use litepost_store::transfer::{TABLES, TransferredRow};
+use litepost_store::transfer::{JOB_TABLE, TABLES, TransferredRow};
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, Row, Transaction, TransactionBehavior};
 
@@ -122,7 +122,8 @@ pub fn each_row(
     excluded_destinations: &[String],
     visit: &mut dyn FnMut(&'static str, TransferredRow) -> Result<(), StoreError>,
 ) -> Result<(), StoreError> {
-    for table in TABLES {
+    let has_jobs = crate::jobs::has_table(connection)?;
+    for table in TABLES.into_iter().filter(|table| has_jobs || *table != JOB_TABLE) {
         let mut statement = connection.prepare(&export_query(table)).doing(DOING)?;
         let column_name = |index| statement.column_name(index).map(str::to_owned);
         let column_names: Vec<String> =

@@ -48,6 +48,8 @@ pub mod incarnation;
 #[cfg(feature = "rusqlite")]
 mod integrity;
 #[cfg(feature = "rusqlite")]
+mod jobs;
+#[cfg(feature = "rusqlite")]
 pub mod lanes;
 #[cfg(feature = "rusqlite")]
 pub mod limits;

@@ -28,8 +28,8 @@ pub(crate) use state::{
 };
 #[cfg(feature = "rusqlite")]
 pub use state::{
-    MigrationReport, SchemaState, install, max_pending, migrate, reformat, require_current, require_known,
-    set_max_pending, version,
+    MigrationReport, SchemaState, has_job_objects, install, max_pending, migrate, reformat, require_current,
+    require_known, set_max_pending, version,
 };
 
 /// The schema version that `migrate` produces. Files of older versions take events, but are not delivered from.
@@ -52,6 +52,9 @@ const MIGRATIONS: [(u32, &str); VERSION as usize] = [
     (3, include_str!("../sql/0003_cancel.sql")),
 ];
 
+/// The objects for tracked jobs. They belong to no version: [`VERSION`] works without them, and `migrate` adds them.
+const JOB_OBJECTS: &str = include_str!("../sql/jobs.sql");
+
 /// The whole schema as SQL, for people who run their own migrations. To be run in one transaction on a database that
 /// has no litepost tables.
 pub fn ddl() -> String {
@@ -61,7 +64,7 @@ pub fn ddl() -> String {
 /// The statements of [`ddl`], without final semicolons, for drivers that run one statement at a time.
 pub fn statements() -> Vec<String> {
     let records = (1..=VERSION).map(|number| record(number, "ddl"));
-    definitions(VERSION).into_iter().chain(records).collect()
+    definitions(VERSION).into_iter().chain(job_definitions()).chain(records).collect()
 }
 
 /// The statements that upgrade a file of version `from`. The clients read them from `sql/schema.json`.
@@ -69,6 +72,16 @@ pub fn statements() -> Vec<String> {
 pub fn upgrade_statements(from: u32) -> Vec<String> {
     let pending = MIGRATIONS.iter().filter(|(number, _)| *number > from);
     pending.flat_map(|(number, sql)| text::split_statements(sql).into_iter().chain([record(*number, "ddl")])).collect()
+}
+
+/// The statements that add those objects for tracked jobs that a file lacks. The clients read them from `sql/schema.json`.
+#[doc(hidden)]
+pub fn job_statements() -> Vec<String> {
+    job_definitions().iter().map(|statement| statement.replacen(" litepost_", " IF NOT EXISTS litepost_", 1)).collect()
+}
+
+pub(crate) fn job_definitions() -> Vec<String> {
+    text::split_statements(JOB_OBJECTS)
 }
 
 /// The statements that create one version directly: its migrations, without what a later statement drops.

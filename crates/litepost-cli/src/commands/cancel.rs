@@ -1,10 +1,11 @@
-//! `litepost cancel`: cancels a scheduled event.
+//! `litepost cancel`: cancels a scheduled event or a tracked job.
 //!
 //! Invariant: exit status 0 means that an event was cancelled, or in a dry run that one would be.
 
 use clap::Args;
 use litepost_core::{HintScope, Millis, Seq, hint};
 use litepost_relay::stores::OutboxLocation;
+use litepost_store::jobs::{self, JobState};
 use litepost_store::operations::{Operation, OperationOutcome, positions_of};
 use litepost_store::{Cancellation, Snapshot, StoreError};
 
@@ -12,7 +13,7 @@ use crate::args::OutboxArgs;
 use crate::failure::CommandError;
 use crate::operation_args::{AuditArgs, HandoverArgs};
 use crate::output::{self, ProgressLines, harmless};
-use crate::places::DopplerWait;
+use crate::places::{DopplerWait, SelectedOutbox};
 use crate::{clock, event_name, file_loop, store};
 
 const EXAMPLES: &str = "\
@@ -20,12 +21,14 @@ Examples:
   litepost cancel 01890000-0000-7000-8000-000000000000 --reason 'order withdrawn'
   litepost cancel --seq 4711
   litepost cancel --topic reminders --dedup-key order-501
+  litepost cancel import-17 --stop
 
-The event is cancelled for every destination, and its dedup_key can be used again. Every outbox of
-the configuration is searched; name one with --database. The exit status is 1 if nothing was cancelled.
+A scheduled event is cancelled for every destination, and its dedup_key can be used again. A tracked
+job can also be cancelled when it is due or retrying. Every outbox of the configuration is searched;
+name one with --database. The exit status is 1 if nothing was cancelled.
 A number is an ID if an event has it; --seq always names a position.";
 
-/// Cancel a scheduled event before it is due.
+/// Cancel a scheduled event or a tracked job.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct CancelCommand {
@@ -41,6 +44,9 @@ pub(crate) struct CancelCommand {
     /// With --topic: the event's deduplication key
     #[arg(long, value_name = "KEY", requires = "topic", allow_hyphen_values = true)]
     dedup_key: Option<String>,
+    /// If the event is a tracked job that is running, ask it to stop at its next report of progress
+    #[arg(long, conflicts_with = "dedup_key")]
+    stop: bool,
     #[command(flatten)]
     place: OutboxArgs,
     #[command(flatten)]
@@ -64,8 +70,8 @@ pub(crate) fn run(command: &CancelCommand, scope: &mut HintScope) -> Result<(), 
         outboxes.clear();
     }
 
-    let cancellation = Cancellation::from_columns(event_id, command.topic.clone(), command.dedup_key.clone());
-    let operation = Operation::Cancel { cancellation };
+    let cancellation = Cancellation::from_columns(event_id.clone(), command.topic.clone(), command.dedup_key.clone());
+    let operation = Operation::Cancel { cancellation, stop: command.stop };
     let audit = &command.hands;
 
     let mut changed_databases = Vec::new();
@@ -78,8 +84,14 @@ pub(crate) fn run(command: &CancelCommand, scope: &mut HintScope) -> Result<(), 
 
         let database = outbox.location.to_string();
         if is_cancelled && !command.json {
-            let verb = audit.would("cancelled", "would cancel");
-            lines.print(format_args!("{}: {verb} the scheduled event", harmless(&database)));
+            let action = match job_state(&outbox.location, event_id.as_deref())? {
+                None => audit.would("cancelled the scheduled event", "would cancel the scheduled event"),
+                Some(JobState::Running) => {
+                    audit.would("asked the running job to stop", "would ask the running job to stop")
+                }
+                Some(_) => audit.would("cancelled the job", "would cancel the job"),
+            };
+            lines.print(format_args!("{}: {action}", harmless(&database)));
         }
         changed_databases.extend(is_cancelled.then_some(database));
         Ok(())
@@ -99,10 +111,32 @@ pub(crate) fn run(command: &CancelCommand, scope: &mut HintScope) -> Result<(), 
     match (is_cancelled, command.json) {
         (true, _) => Ok(()),
         (false, true) => Err(CommandError::Finding),
-        (false, false) => Err(CommandError::user(
+        (false, false) => Err(explain_refusal(&outboxes, event_id.as_deref())),
+    }
+}
+
+fn job_state(location: &OutboxLocation, id: Option<&str>) -> Result<Option<JobState>, CommandError> {
+    let Some(id) = id else { return Ok(None) };
+    let status = store::read(location, |snapshot| jobs::status(snapshot.stored(), id, Millis(clock::wall_ms())))?;
+    Ok(status.map(|status| status.state))
+}
+
+/// The error for a cancellation that has changed nothing.
+fn explain_refusal(outboxes: &[&SelectedOutbox], id: Option<&str>) -> CommandError {
+    let job = outboxes.iter().find_map(|outbox| Some((id?, job_state(&outbox.location, id).ok()??)));
+    match job {
+        Some((id, JobState::Running)) => CommandError::user(
+            "nothing was cancelled: the job is running",
+            hint!("unless it is stopping already, `litepost cancel {id} --stop` asks it to stop"),
+        ),
+        Some((id, state)) => CommandError::user(
+            format!("nothing was cancelled: the job is {}", state.as_str()),
+            hint!("run `litepost where {id}` to see its status"),
+        ),
+        None => CommandError::user(
             "nothing was cancelled: there is no such scheduled event, or it is due or cancelled already",
             hint!("run `litepost where ID` to see the event's state"),
-        )),
+        ),
     }
 }
 

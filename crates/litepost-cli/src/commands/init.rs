@@ -23,7 +23,7 @@ Examples:
   litepost init --database shop.db --sink handler        also write a first handler
   litepost init --database shop.db --sink handler --to mail:send
   litepost init --database shop.db --sink file --to events.jsonl
-  litepost init /etc/litepost --database /srv/shop/shop.db --sink http --to https://example.com/hook --systemd";
+  litepost init /etc/litepost --database /srv/shop/shop.db --sink webhook --to https://example.com/hook --systemd";
 
 const DEFAULT_URL: &str = "http://127.0.0.1:8080/events";
 
@@ -69,7 +69,8 @@ enum SinkKind {
     Handler,
     /// JSON lines in a file
     File,
-    /// POST requests
+    /// POST requests to a webhook
+    #[value(name = "webhook", alias = "http")]
     Http,
     /// JSON lines on stdout
     Stdout,
@@ -178,14 +179,14 @@ fn answers(command: &InitCommand) -> Result<InitAnswers, CommandError> {
     };
     let sink = match command.sink {
         Some(sink) => sink,
-        None => match question(ask, "Destination type (handler, file, http, stdout)", "file")?.as_str() {
+        None => match question(ask, "Destination type (handler, file, webhook, stdout)", "file")?.as_str() {
             "handler" => SinkKind::Handler,
             "file" => SinkKind::File,
-            "http" => SinkKind::Http,
+            "webhook" | "http" => SinkKind::Http,
             "stdout" => SinkKind::Stdout,
             other => {
                 return Err(CommandError::user(
-                    format!("{other:?} is not one of handler, file, http, stdout"),
+                    format!("{other:?} is not one of handler, file, webhook, stdout"),
                     hint!("see `litepost sinks`"),
                 ));
             }

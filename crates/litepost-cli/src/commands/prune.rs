@@ -9,7 +9,7 @@ use litepost_core::{HintScope, Millis};
 use litepost_relay::config::App;
 use litepost_relay::stores::OutboxLocation;
 use litepost_store::lanes::RetentionPolicy;
-use litepost_store::{LaneWrite, StoreError, retention};
+use litepost_store::{LaneWrite, StoreError, jobs, retention};
 use serde::Serialize;
 
 use crate::args::OutboxArgs;
@@ -202,6 +202,14 @@ fn prune<S: LaneWrite + ?Sized>(
         }
         // Producers are waiting for the lock: let one in.
         std::thread::yield_now();
+    }
+
+    if let Some(retain_ms) = keep.retain_jobs_ms {
+        let cutoff = now().plus(-retain_ms);
+        let mut next = Some(String::new());
+        while let Some(after) = next {
+            next = jobs::prune_some(store.stored(), &after, cutoff)?;
+        }
     }
     Ok(pruned)
 }

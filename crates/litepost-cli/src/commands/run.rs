@@ -84,6 +84,9 @@ pub(crate) struct RunCommand {
     /// With --until-idle: print the result as JSON
     #[arg(long, requires = "until_idle")]
     json: bool,
+    /// When stopping, interrupt the calls that still run after this many seconds; they use no attempt [default: no limit]
+    #[arg(long, value_name = "SECONDS", value_parser = crate::flags::parse_seconds)]
+    stop_timeout: Option<Duration>,
     /// With a COMMAND: how long to start deliveries after it has exited; 0 skips that
     #[arg(long, value_name = "SECONDS", default_value = "5", value_parser = crate::flags::parse_seconds)]
     drain_timeout: Duration,
@@ -164,6 +167,7 @@ fn deliver(command: &RunCommand, others: OnRunningRelay, scope: &mut HintScope) 
         systemd::ready
     });
     relay = relay.final_drain(command.timeout.filter(|_| command.supervised)).enqueues_recurring(drained.is_none());
+    relay = relay.stop_timeout(command.stop_timeout);
     runtime.spawn(systemd::watchdog(relay.pulse()));
     runtime.spawn(verify_when_asked(files.clone()));
     if let Some((path, (requests, registrar))) = reloads {

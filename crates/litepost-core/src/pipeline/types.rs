@@ -314,6 +314,8 @@ pub struct Settlement {
     pub reached: Seq,
     /// One delivered event of this settlement, to detect a restore. Set by the driver.
     pub witness: Option<WitnessEvent>,
+    /// Set by the driver if the dead letters are those of a sink that runs jobs: the names of the jobs that have a hook.
+    pub job_hooks: Option<Arc<[String]>>,
     /// Whether it must be synced before the pipeline continues, because it records an exception, such as a blocked
     /// event or a dead letter, that a destination's watermark is about to pass.
     pub durable: bool,

@@ -10,6 +10,7 @@ use litepost_store::Store;
 use litepost_store::lanes::{FormerAssignment, Lease};
 use litepost_store::lineage::OutboxLineage;
 use parking_lot::Mutex;
+use tokio_util::sync::CancellationToken;
 
 use super::{LedgerSelector, LogPeek};
 use crate::out_of_order::UnrecordedOutcomes;
@@ -41,6 +42,8 @@ pub struct SinkContext {
     pub token: i64,
     /// How long a delivery may take before it is dropped.
     pub deadline: Duration,
+    /// Cancelled when a stopping relay waits no longer. A sink that limits its own time then ends its calls, and defers them.
+    pub abort: CancellationToken,
     /// The most events in one transaction, or in the destination's equivalent. A delivery is no larger, unless the destination
     /// takes several batches at once ([`super::SinkCapabilities::batches_at_once`]).
     pub batch_events: usize,
@@ -100,6 +103,7 @@ impl SinkContext {
             ordering: Ordering::Key,
             token: 0,
             deadline,
+            abort: CancellationToken::new(),
             batch_events: 500,
             topics: Vec::new(),
             acked: 0,

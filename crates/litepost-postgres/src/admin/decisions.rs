@@ -48,6 +48,11 @@ impl DecisionAdmin for PostgresSnapshot<'_> {
         Ok(changed_rows > 0)
     }
 
+    fn cancel_job(&self, id: &str, stop: bool) -> Result<bool, StoreError> {
+        let sql = "INSERT INTO litepost_relay_job_cancel (id, stop) VALUES ($1, $2)";
+        Ok(self.execute_and_count("cancelling a job", sql, &[&id, &stop])? > 0)
+    }
+
     fn accept_gap(&self, first: Seq, last: Seq, attribution: &AuditAttribution, now: Millis) -> Result<(), StoreError> {
         let sql = "INSERT INTO litepost_hole AS h (first_seq, last_seq, accepted_at, actor, reason) VALUES ($1, $2, $3, $4, $5) \
             ON CONFLICT (first_seq) DO UPDATE SET last_seq = greatest(h.last_seq, excluded.last_seq)";

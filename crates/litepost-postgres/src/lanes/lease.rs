@@ -25,7 +25,7 @@ pub(super) const LEASE_COLUMNS: &str =
     "n bigint, destination text, lane bigint, token bigint, owner text, beat_from bigint, beat_to bigint";
 
 /// No lease holds on a promoted standby or a restored backup, where other events may have the positions that were read.
-pub(super) const DATABASE_IS_NOT_A_COPY: &str = "(SELECT is_copy FROM litepost_identity()) IS NOT TRUE";
+pub(crate) const DATABASE_IS_NOT_A_COPY: &str = "(SELECT is_copy FROM litepost_identity()) IS NOT TRUE";
 
 const UNREADABLE_LEASE: StoreError = StoreError::BadState { table: "litepost_cursor", column: "lane" };
 

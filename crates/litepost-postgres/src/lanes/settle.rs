@@ -10,13 +10,14 @@ use litepost_core::pipeline::{BlockedGroup, Settlement};
 use litepost_core::{Millis, OrderingGroup, Seq};
 use litepost_store::StoreError;
 use litepost_store::failpoint::{self, Failpoint};
+use litepost_store::jobs::has_dead_jobs;
 use litepost_store::lanes::{Lease, SettlementOutcome};
 use litepost_store::lease::WrittenHeartbeats;
 use litepost_store::stored_error::encode_event_error;
 use serde_json::{Value as Json, json};
 
 use super::lease::{DATABASE_IS_NOT_A_COPY, LEASE_COLUMNS, decode_lease_index, lease_to_json};
-use super::{Charset, replace_nul};
+use crate::charset::{Charset, replace_nul};
 use crate::db::{Db, RowColumns as _};
 use crate::lock::{self, CommitDurability};
 
@@ -225,7 +226,7 @@ pub(super) fn settle(
     let durability = if needs_sync { CommitDurability::Synced } else { CommitDurability::Lazy };
 
     failpoint::pass(Failpoint::SettleBeforeCommit, DOING)?;
-    let rows = request.execute(db, durability, now).inspect_err(|_| {
+    let rows = write(db, request, durability, items, now).inspect_err(|_| {
         // The heartbeat of a lease from another connection is unknown (`i64::MAX`), so a repetition could not be
         // recognised. Give such a lease up, by expecting a heartbeat that no row has.
         for (lease, _) in items {
@@ -236,9 +237,50 @@ pub(super) fn settle(
         }
     })?;
 
-    // There is a row for each lease that holds. Nothing was written if a cursor would move back, or if the event of a
-    // dead letter is missing.
+    require_written(&rows, items)?;
+
+    let simulates_failed_sync = failpoint::hit(Failpoint::SettleAfterCommit);
+    let outcome = if simulates_failed_sync { SettlementOutcome::Unsynced } else { SettlementOutcome::Committed };
+    let mut outcomes = vec![SettlementOutcome::LeaseLost; items.len()];
     for row in &rows {
+        let index = decode_lease_index(row)?;
+        let (lease, _) = items[index];
+        let heartbeat = row.column(1)?;
+        written_heartbeats.set(lease, heartbeat);
+        outcomes[index] = outcome;
+    }
+    Ok(outcomes)
+}
+
+/// Runs the settlements' statement. If jobs have died, it shares a transaction with what follows from that.
+fn write(
+    db: &Db,
+    request: SettlementRows,
+    durability: CommitDurability,
+    items: &[(&Lease, &Settlement)],
+    now: Millis,
+) -> Result<Vec<tokio_postgres::Row>, StoreError> {
+    if !items.iter().any(|(_, settlement)| has_dead_jobs(settlement)) {
+        return request.execute(db, durability, now);
+    }
+
+    let tx = lock::begin_locked(db, DOING)?;
+    let rows = request.execute(&tx, durability, now)?;
+    if require_written(&rows, items).is_ok() {
+        for row in &rows {
+            let (lease, settlement) = items[decode_lease_index(row)?];
+            if has_dead_jobs(settlement) {
+                crate::jobs::record_deaths(&tx, lease, settlement, now)?;
+            }
+        }
+    }
+    tx.commit().map(|()| rows)
+}
+
+/// There is a row for each lease that holds. Nothing was written if a cursor would move back, or if the event of a dead
+/// letter is missing.
+fn require_written(rows: &[tokio_postgres::Row], items: &[(&Lease, &Settlement)]) -> Result<(), StoreError> {
+    for row in rows {
         let (lease, settlement) = items[decode_lease_index(row)?];
         let stored_acked = row.seq(2)?;
         if stored_acked > settlement.acked {
@@ -254,18 +296,7 @@ pub(super) fn settle(
             return Err(StoreError::EventMissing { seq: Seq(missing_seq) });
         }
     }
-
-    let simulates_failed_sync = failpoint::hit(Failpoint::SettleAfterCommit);
-    let outcome = if simulates_failed_sync { SettlementOutcome::Unsynced } else { SettlementOutcome::Committed };
-    let mut outcomes = vec![SettlementOutcome::LeaseLost; items.len()];
-    for row in &rows {
-        let index = decode_lease_index(row)?;
-        let (lease, _) = items[index];
-        let heartbeat = row.column(1)?;
-        written_heartbeats.set(lease, heartbeat);
-        outcomes[index] = outcome;
-    }
-    Ok(outcomes)
+    Ok(())
 }
 
 /// The index of the item with the highest token for each lane, ascending. The other leases are lost.

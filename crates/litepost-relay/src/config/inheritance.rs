@@ -9,7 +9,7 @@ use super::keys::{DeliveryKeys, KeyScope, RetryKeys};
 use super::{Config, LoadPurpose, VariableSources, connection, reader, spec};
 
 /// Each key with two values that mean different things.
-pub(super) const DELIVERY: [(&str, &str, &str); 30] = [
+pub(super) const DELIVERY: [(&str, &str, &str); 31] = [
     ("ordering", "'strict'", "'none'"),
     ("lanes", "2", "3"),
     ("priority", "['one']", "['two', 'x.*']"),
@@ -34,6 +34,7 @@ pub(super) const DELIVERY: [(&str, &str, &str); 30] = [
     ("retain", "'7d'", "'never'"),
     ("retain_rows", "7", "9"),
     ("retain_log_days", "7", "9"),
+    ("retain_jobs", "'2d'", "'never'"),
     ("cleanup_every", "7", "9"),
     ("dedupe", "'none'", "'ledger'"),
     ("auto_schema", "false", "true"),

@@ -440,6 +440,11 @@ keys! {
         #[default = "30"]
         #[scope = File]
         retain_log_days: BoundedCount<0, 36_500>,
+        /// How long the status of a [tracked job](../write-events/jobs.md) is kept after its last change. It is also kept
+        /// for as long as the job's event is.
+        #[default = "\"7d\""]
+        #[scope = File]
+        retain_jobs: RetentionPeriod,
         /// Number of settled events that triggers pruning of delivered events. Pruning also runs every two seconds
         /// during delivery and every ten seconds when idle.
         #[default = "10000"]

@@ -83,6 +83,8 @@ pub struct FilePolicy {
     pub retain_rows: i64,
     /// How many days receipts stay.
     pub retain_log_days: i64,
+    /// How long the statuses of jobs stay, milliseconds; `None` for ever.
+    pub retain_jobs_ms: Option<i64>,
     /// Deliveries between two prunings at the latest.
     pub cleanup_every: i64,
 }
@@ -180,6 +182,7 @@ impl FilePolicy {
             retain_ms: or(keys.retain.as_ref(), Some(0), |RetentionPeriod(ms)| ms),
             retain_rows: or(keys.retain_rows.as_ref(), 0, |BoundedCount(n)| n),
             retain_log_days: or(keys.retain_log_days.as_ref(), 30, |BoundedCount(n)| n),
+            retain_jobs_ms: or(keys.retain_jobs.as_ref(), Some(7 * 86_400_000), |RetentionPeriod(ms)| ms),
             cleanup_every: or(keys.cleanup_every.as_ref(), 10_000, |BoundedCount(n)| n),
         }
     }
@@ -203,6 +206,7 @@ impl FilePolicy {
             retain_ms: Some(self.retain_ms.unwrap_or(FOR_EVER_MS)),
             retain_rows: Some(self.retain_rows),
             retain_receipts_ms: (self.retain_log_days > 0).then(|| self.retain_log_days * 86_400_000),
+            retain_jobs_ms: self.retain_jobs_ms,
         }
     }
 }

@@ -15,7 +15,7 @@ use crate::relay::DestinationConfig;
 const EXEMPT: &[(&str, &str)] = &[
     ("freshness max_dead", "only health reports read them"),
     (
-        "max_pending durable_reads retain retain_rows retain_log_days cleanup_every",
+        "max_pending durable_reads retain retain_rows retain_log_days retain_jobs cleanup_every",
         "they belong to the outbox, whose settings a reload compares separately",
     ),
     ("db.start sink.redis.start", "with a ledger, it applies only when the destination is new"),

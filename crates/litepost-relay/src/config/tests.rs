@@ -83,6 +83,7 @@ fn the_fixed_example_with_every_default() {
             retain_ms: Some(0),
             retain_rows: 0,
             retain_log_days: 30,
+            retain_jobs_ms: Some(7 * 86_400_000),
             cleanup_every: 10_000,
         }
     );

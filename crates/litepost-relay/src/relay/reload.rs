@@ -111,6 +111,7 @@ impl RunningSource {
 /// Starts and stops the tasks of all outboxes.
 pub(super) struct SourceSupervisor {
     stop: CancellationToken,
+    pub(super) abort: CancellationToken,
     until_idle: bool,
     pub(super) final_drain: Option<Duration>,
     pub(super) enqueues_recurring: bool,
@@ -137,6 +138,7 @@ impl SourceSupervisor {
     pub(super) fn new(stop: CancellationToken, until_idle: bool, reloads: bool, pulse: RelayHeartbeats) -> Self {
         Self {
             stop,
+            abort: CancellationToken::new(),
             until_idle,
             final_drain: None,
             enqueues_recurring: true,
@@ -215,6 +217,7 @@ impl SourceSupervisor {
             table_files: self.table_files.clone(),
             end: stop.clone(),
             stop: stop.clone(),
+            abort: self.abort.clone(),
             until_idle: self.until_idle,
             final_drain: self.final_drain,
             orders: DestinationUpdates {

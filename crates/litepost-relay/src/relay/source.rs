@@ -56,6 +56,7 @@ pub(super) struct SourceTask {
     pub(super) end: CancellationToken,
     /// Closes the file; a child of `end`.
     pub(super) stop: CancellationToken,
+    pub(super) abort: CancellationToken,
     pub(super) until_idle: bool,
     pub(super) final_drain: Option<std::time::Duration>,
     pub(super) orders: DestinationUpdates,
@@ -92,6 +93,7 @@ impl SourceTask {
             owner: self.owner.clone(),
             pulse: self.pulse.clone(),
             stop: self.stop.clone(),
+            abort: self.abort.clone(),
             until_idle: self.until_idle,
             final_drain: self.final_drain,
             on_copy: self.config.on_copy,

@@ -52,7 +52,9 @@ struct ExpressionTransform {
 impl EventTransform for ExpressionTransform {
     /// Returns the event to send, or `None` if `where` leaves it out.
     fn apply(&self, event: &EventRef) -> Result<Option<EventRef>, Rejection> {
+        // The job whose hook this event calls has passed `where`, or has died before it was asked.
         if let Some(condition) = &self.condition
+            && *event.topic != *litepost_core::DEAD_JOB_TOPIC
             && !self.evaluator.is_true_for_event("where", condition, event)?
         {
             return Ok(None);

@@ -1,4 +1,4 @@
-//! Cancels scheduled events for an operator.
+//! Cancels scheduled events and tracked jobs for an operator.
 //!
 //! Invariant: the database decides, by the rules that applications meet. A dry run therefore cancels, and rolls back.
 
@@ -12,8 +12,9 @@ use crate::{Cancellation, StoreError};
 const ACTION: &str = "cancel";
 
 impl Operator {
-    /// Cancels the selected events for every destination. False if none of them is still scheduled.
-    pub fn cancel(&mut self, cancellation: &Cancellation) -> Result<bool, StoreError> {
+    /// Cancels the selected scheduled events for every destination, or else the tracked job with that id. With `stop`, a
+    /// running job is asked to stop. False if nothing has changed.
+    pub fn cancel(&mut self, cancellation: &Cancellation, stop: bool) -> Result<bool, StoreError> {
         let is_valid_text = |text: &str| !text.is_empty() && !text.contains('\0');
         // The columns are the id, the topic and the dedup key.
         let column_validity = cancellation.columns().map(|column| column.map(is_valid_text));
@@ -26,17 +27,21 @@ impl Operator {
 
         // A dry run also cancels, and then rolls back.
         let tx = self.begin_write(ACTION, CommitOrder::DurableFirst)?;
-        let was_cancelled = tx.cancel(cancellation)?;
+        let mut was_cancelled = tx.cancel(cancellation)?;
+        if let Some(id) = cancellation.id.as_deref().filter(|_| !was_cancelled)
+            && tx.stored().has_job_table()?
+        {
+            was_cancelled = tx.cancel_job(id, stop)?;
+        }
 
         if was_cancelled && !self.dry_run {
             let [id, topic, dedup_key] = cancellation.columns();
             let destination = None;
-            tx.audit(
-                &self.attribution,
-                ACTION,
-                destination,
-                &json!({ "id": id, "topic": topic, "dedup_key": dedup_key }),
-            )?;
+            let mut detail = json!({ "id": id, "topic": topic, "dedup_key": dedup_key });
+            if stop {
+                detail["stop"] = true.into();
+            }
+            tx.audit(&self.attribution, ACTION, destination, &detail)?;
             commit(tx, ACTION)?;
         }
         Ok(was_cancelled)

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use litepost_core::{Seq, is_internal_topic};
+use litepost_core::{REPLICATION_TOPIC, Seq};
 use serde_json::json;
 
 use super::lost::clear_confirmed_positions;
@@ -72,7 +72,7 @@ fn skip_pending_events(tx: &dyn AdminTx) -> Result<usize, StoreError> {
         let settled_seq = cursors::settled_up_to(tx, destination)?;
         cursors::each_pending(tx, destination, (settled_seq, log_head), &mut |event| {
             // A replica begins with a copy of the tables anyway.
-            if !is_internal_topic(&event.topic) {
+            if *event.topic != *REPLICATION_TOPIC {
                 tx.mark_skipped(destination, event.seq)?;
                 skipped_seqs.insert(event.seq);
             }

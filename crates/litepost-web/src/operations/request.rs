@@ -43,6 +43,7 @@ pub(crate) struct OperationRequest {
     pub(crate) key: Option<String>,
     pub(crate) id: Option<String>,
     pub(crate) dedup_key: Option<String>,
+    pub(crate) stop: bool,
     #[serde(rename = "type")]
     pub(crate) kind: Option<String>,
     pub(crate) dead_reason: Option<String>,

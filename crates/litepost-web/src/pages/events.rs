@@ -138,7 +138,14 @@ async fn event(
     State(admin): State<Arc<AdminState>>,
     Path((file, name)): Path<(usize, String)>,
 ) -> Result<Markup, ErrorPage> {
-    let seq = crate::events::position(&admin, file, name).await?;
+    let seq = match crate::events::position(&admin, file, name.clone()).await {
+        Ok(seq) => seq,
+        Err(error) => {
+            let job = super::job::read_section(&admin, file, &name).await?.ok_or(error)?;
+            let body = html! { p { "The event of this job is not in the log." } (facts(&[("Id", name)])) (job) };
+            return Ok(page("/events", "Job", &body));
+        }
+    };
     let read = move |snapshot: &dyn Snapshot| litepost_store::search::body(snapshot, Seq(seq), SHOWN_BYTES_MAX);
     let body = admin.read(file, read).await?;
     let routing = admin.shown.sources().get(file).map_or_default(|source| Arc::clone(&source.routing));
@@ -146,6 +153,7 @@ async fn event(
     let journeys = RunningCalls::capture(&admin.shown).mark_running(file, Seq(seq), journeys);
     let Some(body) = body else { return gone(seq, file, &journeys) };
     let event = &body.event;
+    let job = super::job::read_section(&admin, file, &event.id).await?;
     let rows: Vec<(&str, String)> = vec![
         ("Id", event.id.clone()),
         ("Topic", event.topic.clone()),
@@ -163,6 +171,7 @@ async fn event(
         &format!("Event {seq}"),
         &html! {
             (facts(&rows))
+            (job.unwrap_or_default())
             (timeline(file, &journeys))
             (payload::render_section(&format!("/events/{file}/{seq}"), &body.payload, event.payload_bytes.unsigned_abs()))
         },

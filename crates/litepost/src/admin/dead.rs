@@ -31,6 +31,8 @@ impl SqliteTx<'_> {
 
     /// Records a dead letter's replay. `replayed_as` is the replay's position, by default the dead letter's own.
     fn mark_replayed(&self, dead_id: i64, replayed_as: Option<i64>, now: Millis) -> Result<(), StoreError> {
+        crate::jobs::revive(self.connection, now, "dead_id = ?2", params![dead_id])?;
+
         let sql = "UPDATE main.litepost_dead SET replayed_at = ?2, replayed_as = coalesce(?3, seq) WHERE dead_id = ?1";
         self.run(DOING, sql, params![dead_id, now.0, replayed_as])?;
 
@@ -105,9 +107,13 @@ impl DeadAdmin for SqliteTx<'_> {
         let next_chunk_start =
             self.connection.row(DOING, sql, params![destination, first.0, limit], |row| row.get(0))?;
 
+        let end = next_chunk_start.unwrap_or(i64::MAX);
+        let in_chunk = "destination = ?2 AND seq >= ?3 AND seq < ?4";
+        crate::jobs::revive(self.connection, now, in_chunk, params![destination, first.0, end])?;
+
         let sql = "UPDATE main.litepost_dead SET replayed_at = ?4, replayed_as = seq, discarded_at = NULL \
             WHERE destination = ?1 AND seq >= ?2 AND seq < ?3 AND replayed_at IS NULL";
-        self.run(DOING, sql, params![destination, first.0, next_chunk_start.unwrap_or(i64::MAX), now.0])?;
+        self.run(DOING, sql, params![destination, first.0, end, now.0])?;
         Ok(next_chunk_start.map(Seq))
     }
 

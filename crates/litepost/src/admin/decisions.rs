@@ -55,6 +55,11 @@ impl DecisionAdmin for SqliteTx<'_> {
         Ok(inserted_rows > 0)
     }
 
+    fn cancel_job(&self, id: &str, stop: bool) -> Result<bool, StoreError> {
+        let sql = "INSERT INTO main.litepost_relay_job_cancel (id, stop) VALUES (?1, ?2)";
+        Ok(self.execute("cancelling a job", sql, params![id, stop])? > 0)
+    }
+
     /// Records that an operator accepts the loss of the events `first..=last`, or extends such a record.
     fn accept_gap(&self, first: Seq, last: Seq, attribution: &AuditAttribution, now: Millis) -> Result<(), StoreError> {
         let sql = "INSERT INTO main.litepost_hole (first_seq, last_seq, accepted_at, actor, reason) VALUES (?1, ?2, ?3, ?4, ?5) \

@@ -44,6 +44,7 @@ impl IdentityAdmin for SqliteTx<'_> {
             self.run(RENAMING, &sql, [old_name, new_name])?;
         }
 
+        crate::jobs::rename_sink(self.connection, old_name, new_name)?;
         routing::rename(&self.stored, old_name, new_name)?;
         Ok(moved_rows)
     }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use litepost_core::pipeline::{BlockedGroup, ScheduledRows, Settlement};
 use litepost_core::{EventRef, LaneAssignment, LogChunk, Millis, Seq};
+use litepost_store::jobs::{JobWrite, JobWriteOutcome};
 use litepost_store::lanes::{
     AsideCleanupReport, HandoverRequest, Lease, LeaseClaim, LeaseHeartbeat, LeaseResponse, PruneReport,
     RetentionPolicy, SettlementOutcome, StartPosition,
@@ -13,6 +14,7 @@ use litepost_store::receipts::{PruneBudget, ReceiptWriteReport};
 use litepost_store::{LaneWrite, LoadedLane, LogRead, StoreError, StoredState};
 
 use super::LaneStore;
+use crate::aside::SqliteState;
 use crate::cached::CachedStatements as _;
 use crate::error::ErrorContext as _;
 use crate::log::LogReader;
@@ -161,6 +163,23 @@ impl LaneWrite for LaneStore {
 
     fn claim_scheduled(&mut self, destination: &str, seqs: &[Seq]) -> Result<Option<Vec<Seq>>, StoreError> {
         crate::cancelled::claim_scheduled(&self.connection, destination, seqs).map(Some)
+    }
+
+    fn write_jobs(
+        &mut self,
+        lease: &Lease,
+        writes: &[JobWrite],
+        now_wall: Millis,
+    ) -> Result<Vec<JobWriteOutcome>, StoreError> {
+        self.retry_if_disk_full(|store| {
+            let tx = store.write(crate::jobs::DOING)?;
+            if !crate::jobs::has_table(&tx)? {
+                return Err(StoreError::NotMigrated);
+            }
+
+            let outcomes = litepost_store::jobs::write(&SqliteState(&*tx), lease, writes, now_wall)?;
+            tx.commit().doing(crate::jobs::DOING).map(|()| outcomes)
+        })
     }
 
     fn settle(

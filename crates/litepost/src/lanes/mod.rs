@@ -48,7 +48,7 @@ const PAGES_KIB: usize = 2_000;
 
 /// Prepared statements that a connection keeps: all of a settlement and a round of housekeeping, so that none is compiled
 /// under the write lock.
-const STATEMENTS_MAX: usize = 64;
+const STATEMENTS_MAX: usize = 80;
 
 /// The relay's one writer to a file.
 #[derive(Debug)]

@@ -12,7 +12,7 @@ use rusqlite::{Connection, Transaction, params};
 
 use super::lease::WrittenHeartbeats;
 use super::{LaneStore, tally};
-use crate::aside::{ALL_EVENTS, released};
+use crate::aside::{ALL_EVENTS, SqliteState, released};
 use crate::cached::CachedStatements as _;
 use crate::error::{ErrorContext as _, StoreError};
 use crate::failpoint::{self, Failpoint};
@@ -109,6 +109,9 @@ fn settle_one(
     for letter in &settlement.dead {
         insert_dead_letter(tx, lease, letter, now)?;
         tally::buried(tx, &lease.destination, letter.seq.0)?;
+    }
+    for hook in litepost_store::jobs::record_deaths(&SqliteState(&**tx), lease, settlement, now)? {
+        crate::jobs::append_hook(tx, &lease.destination, &hook)?;
     }
     let mut of_no_topic = settlement.added.delivered;
     for (topic, count) in &settlement.delivered {

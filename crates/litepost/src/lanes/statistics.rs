@@ -13,7 +13,7 @@ use crate::error::{ErrorContext as _, StoreError};
 const DOING: &str = "removing outdated statistics";
 
 /// The tables that can grow without bound.
-const TABLES: [&str; 11] = [
+const TABLES: [&str; 12] = [
     "litepost_outbox",
     "litepost_receipt",
     "litepost_dead",
@@ -25,6 +25,7 @@ const TABLES: [&str; 11] = [
     "litepost_settled",
     "litepost_relay_cancelled",
     "litepost_relay_claimed",
+    "litepost_relay_job",
 ];
 /// Statistics of fewer rows than the first mislead, and from the second on that matters.
 const ROWS_FEW: i64 = 500;

@@ -6,8 +6,9 @@ use litepost_store::quote::identifier as quote;
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, Result};
 
+use super::state::JOB_OBJECTS;
 use super::text::is_equivalent;
-use super::{VERSION, definitions};
+use super::{VERSION, definitions, job_definitions};
 
 /// Fewer column names, such as `name` and `value`, do not prove by themselves that a table is litepost's.
 const MIN_DISTINCTIVE_COLUMNS: usize = 5;
@@ -40,12 +41,14 @@ impl<'a> SchemaComparison<'a> {
     pub(super) fn new(file: &'a Connection, version: u32) -> Result<Self> {
         let pristine_database = Connection::open_in_memory()?;
         pristine_database.execute_batch(&definitions(version).join(";"))?;
-        Ok(Self {
-            file,
-            actual_objects: read_objects(file)?,
-            expected_objects: read_objects(&pristine_database)?,
-            pristine_database,
-        })
+
+        // A file that has none of the objects for tracked jobs is complete without them.
+        let actual_objects = read_objects(file)?;
+        if version == VERSION && actual_objects.iter().any(|object| JOB_OBJECTS.contains(&&*object.name)) {
+            pristine_database.execute_batch(&job_definitions().join(";"))?;
+        }
+
+        Ok(Self { file, actual_objects, expected_objects: read_objects(&pristine_database)?, pristine_database })
     }
 
     pub(super) fn find(&self, name: &str) -> Option<&SchemaObject> {

@@ -144,6 +144,7 @@ fn repair_in_transaction(connection: &mut Connection) -> Result<(MigrationReport
         )?;
     }
 
+    super::job_statements().iter().try_for_each(|statement| super::change_own(&tx, statement)).doing(DOING)?;
     objects::reformat_tables(&tx).doing(DOING)?;
     drop(comparison);
     tx.commit().doing(DOING)?;

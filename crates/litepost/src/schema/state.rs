@@ -103,6 +103,17 @@ pub(super) const OBJECTS_3: [&str; 10] = [
     "litepost_relay_claimed",
 ];
 
+/// The objects for tracked jobs, which a file of the current version may lack.
+pub(super) const JOB_OBJECTS: [&str; 7] = [
+    "litepost_relay_job",
+    "litepost_relay_job_aside",
+    "litepost_relay_job_cancel",
+    "litepost_relay_job_cancel_clear",
+    "litepost_relay_job_cancel_insert",
+    "litepost_relay_job_cancelled",
+    "litepost_relay_job_outbox",
+];
+
 /// The schema version of the file.
 pub fn version(connection: &Connection) -> Result<SchemaState, StoreError> {
     let doing = "reading the schema version";
@@ -257,7 +268,7 @@ pub fn install(connection: &mut Connection) -> Result<MigrationReport, StoreErro
 fn run_migrations(connection: &mut Connection, upgrade: bool) -> Result<MigrationReport, StoreError> {
     let unchanged = |connection: &Connection, state: &SchemaState| -> Result<Option<MigrationReport>, StoreError> {
         let number = match *state {
-            SchemaState::Current(number) => number,
+            SchemaState::Current(number) if !upgrade || has_job_objects(connection)? => number,
             SchemaState::Older(number) if !upgrade => number,
             SchemaState::Newer(number) => require_contract(connection, number).map(|()| number)?,
             _ => return Ok(None),
@@ -284,10 +295,11 @@ fn run_migrations(connection: &mut Connection, upgrade: bool) -> Result<Migratio
     } else {
         pending().flat_map(|(_, sql)| text::split_statements(sql)).collect()
     };
-    for statement in changes.into_iter().chain(pending().map(|(number, _)| record(*number, APPLIED_BY))) {
+    let records = pending().map(|(number, _)| record(*number, APPLIED_BY));
+    for statement in changes.into_iter().chain(super::job_statements()).chain(records) {
         super::change_own(&tx, &statement).doing(doing)?;
     }
-    if from.is_some() {
+    if from.is_some_and(|from| from < VERSION) {
         if let Some(limit) = stored_limit(&tx)? {
             write_max_pending(&tx, Some(limit))?;
         }
@@ -295,6 +307,14 @@ fn run_migrations(connection: &mut Connection, upgrade: bool) -> Result<Migratio
     }
     tx.commit().doing(doing)?;
     Ok(MigrationReport { from, to: VERSION })
+}
+
+/// Whether the file has all objects for tracked jobs.
+#[doc(hidden)]
+pub fn has_job_objects(connection: &Connection) -> Result<bool, StoreError> {
+    let sql = format!("SELECT count(*) FROM main.sqlite_schema WHERE name IN ('{}')", JOB_OBJECTS.join("', '"));
+    let count: u8 = connection.query_row(&sql, [], |row| row.get(0)).doing("reading the schema version")?;
+    Ok(usize::from(count) == JOB_OBJECTS.len())
 }
 
 /// Rewrites the definitions that an earlier release stored in a form that schema tools cannot parse. The version stays.

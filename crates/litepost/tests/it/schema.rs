@@ -56,11 +56,12 @@ fn schema_json_is_current() {
         statements.iter().map(|sql| format!("{margin}{}", serde_json::json!(sql))).collect::<Vec<_>>().join(",\n")
     };
     let wanted = format!(
-        "{{\n  \"version\": {},\n  \"install\": [\n{}\n  ],\n  \"upgrade\": {{\n    \"1\": [\n{}\n    ],\n    \"2\": [\n{}\n    ]\n  }}\n}}\n",
+        "{{\n  \"version\": {},\n  \"install\": [\n{}\n  ],\n  \"upgrade\": {{\n    \"1\": [\n{}\n    ],\n    \"2\": [\n{}\n    ]\n  }},\n  \"jobs\": [\n{}\n  ]\n}}\n",
         schema::VERSION,
         quoted(&schema::statements(), "    "),
         quoted(&schema::upgrade_statements(1), "      "),
-        quoted(&schema::upgrade_statements(2), "      ")
+        quoted(&schema::upgrade_statements(2), "      "),
+        quoted(&schema::job_statements(), "    ")
     );
     for directory in ["crates/litepost/sql", "clients/python/src/litepost/sql", "clients/node"] {
         let path = root.join(directory).join("schema.json");

@@ -101,7 +101,7 @@ impl Pair {
         let mut store = LaneStore::open(self.path("app.db")).unwrap();
         store.register("app.other", 1, StartPosition::Earliest).unwrap();
         self.run("UPDATE litepost_cursor SET acked = (SELECT max(seq) FROM litepost_outbox)");
-        let keep = RetentionPolicy { retain_ms: None, retain_rows: None, retain_receipts_ms: None };
+        let keep = RetentionPolicy::default();
         while store.prune(keep, Millis(0), 500).unwrap() > 0 {}
         assert_eq!(number(&self.app, "SELECT count(*) FROM litepost_outbox"), 1);
     }
