@@ -6,7 +6,15 @@ const { sql } = require("drizzle-orm");
 const { drizzle } = require("drizzle-orm/libsql");
 const { integer, sqliteTable } = require("drizzle-orm/sqlite-core");
 const { migrate } = require("litepost");
-const { ROOT, application, block, checkTransactions, deliveredKeys, snippet } = require("./recipes.js");
+const {
+  ROOT,
+  application,
+  block,
+  checkJobObjects,
+  checkTransactions,
+  deliveredKeys,
+  snippet,
+} = require("./recipes.js");
 
 async function lifeCycle(t) {
   const app = application(t);
@@ -27,6 +35,7 @@ async function lifeCycle(t) {
   app.write("src/schema.ts", model.replace(".notNull()", ".default(7)"));
   await app.run("drizzle-kit", "push", "--force");
   assert.match(await app.run("sqlite3", "shop.db", ".schema orders"), /DEFAULT 7/);
+  checkJobObjects(app.file("shop.db"));
 
   assert.equal(await app.run("tsx", "src/main.ts"), "placed order 3\n");
   assert.deepEqual(await deliveredKeys(app), ["1", "2", "3"]);
@@ -38,11 +47,14 @@ async function withLibsql(t) {
   t.after(() => db.$client.close());
   await migrate(db.$client);
   await db.run("CREATE TABLE orders (id INTEGER PRIMARY KEY, total INTEGER)");
-  await checkTransactions(app, (work) =>
-    db.transaction((tx) => work(({ strings, args }) => tx.run(sql(strings, ...args)))),
+  await checkTransactions(
+    app,
+    (work) => db.transaction((tx) => work(({ strings, args }) => tx.run(sql(strings, ...args)))),
+    ({ strings, args }) => db.all(sql(strings, ...args)),
   );
   const orders = sqliteTable("orders", { id: integer().primaryKey(), total: integer() });
   await snippet("drizzle-libsql.js", { db, orders, sql, total: 4999 });
+  await snippet("drizzle-status.js", { db, sql, jobId: "unknown" });
   assert.deepEqual(await deliveredKeys(app), ["1"]);
 }
 

@@ -1,6 +1,6 @@
 const assert = require("node:assert/strict");
 const { test } = require("node:test");
-const { application, block, checkTransactions, deliveredKeys, snippet } = require("./recipes.js");
+const { application, block, checkJobObjects, checkTransactions, deliveredKeys, snippet } = require("./recipes.js");
 
 function migration(change) {
   return `exports.up = (knex) => knex.schema.${change}; exports.down = async () => {};`;
@@ -18,7 +18,11 @@ async function lifeCycle(t) {
 
   const knex = require("knex")(config);
   t.after(() => knex.destroy());
-  await checkTransactions(app, (work) => knex.transaction((trx) => work(({ sql, args }) => trx.raw(sql, args))));
+  await checkTransactions(
+    app,
+    (work) => knex.transaction((trx) => work(({ sql, args }) => trx.raw(sql, args))),
+    ({ sql, args }) => knex.raw(sql, args),
+  );
   await snippet("knex.js", { knex, total: 4999 });
 
   // Knex rebuilds the table for this change, while an event is pending.
@@ -27,6 +31,7 @@ async function lifeCycle(t) {
     migration('alterTable("orders", (t) => t.integer("total").notNullable().alter())'),
   );
   await app.run("knex", "migrate:latest");
+  checkJobObjects(app.file("shop.db"));
   await assert.rejects(snippet("knex.js", { knex, total: null }), /NOT NULL/);
   await snippet("knex.js", { knex, total: 1 });
   assert.deepEqual(await deliveredKeys(app), ["1", "2"]);

@@ -7,7 +7,7 @@ const { integer, pgTable, serial } = require("drizzle-orm/pg-core");
 const { cancelStatement, insertStatement } = require("litepost");
 const { Client } = require("pg");
 const { server } = require("../../clients/node/test/postgres-server.js");
-const { application, block, snippet } = require("./recipes.js");
+const { application, block, checkTracking, snippet } = require("./recipes.js");
 
 const OUTBOX = { dialect: "postgres", schema: "litepost" };
 const SCHEMA = "litepost schema --postgres --schema litepost --format";
@@ -29,8 +29,11 @@ async function open(t, database) {
   return { app, client, connection };
 }
 
-/** `transaction(work)` calls `work` with a function that runs a statement in the ORM's transaction. */
-async function checkTransactions(client, transaction) {
+/**
+ * `transaction(work)` calls `work` with a function that runs a statement in the ORM's transaction.
+ * `select(statement)` resolves to a query's rows.
+ */
+async function checkTransactions(client, transaction, select) {
   const add = (payload, options) => transaction((run) => run(insertStatement("t", payload, { ...options, ...OUTBOX })));
   const failing = transaction(async (run) => {
     await run(insertStatement("t", "rolled back", OUTBOX));
@@ -53,6 +56,7 @@ async function checkTransactions(client, transaction) {
   await add("later", { id: "reminder", deliverAfter: new Date(time) });
   await transaction((run) => run(cancelStatement({ id: "reminder", ...OUTBOX })));
   assert.equal((await client.query("SELECT FROM litepost.litepost_relay_cancelled")).rowCount, 1);
+  await checkTracking(transaction, select, OUTBOX);
 }
 
 async function deliveredKeys(app) {
@@ -69,8 +73,10 @@ async function drizzleKit(t) {
   await app.shell(`drizzle-kit generate\n${block("node", "drizzle-postgres")}`);
 
   const db = drizzle(client);
-  await checkTransactions(client, (work) =>
-    db.transaction((tx) => work(({ strings, args }) => tx.execute(sql(strings, ...args)))),
+  await checkTransactions(
+    client,
+    (work) => db.transaction((tx) => work(({ strings, args }) => tx.execute(sql(strings, ...args)))),
+    async ({ strings, args }) => (await db.execute(sql(strings, ...args))).rows,
   );
   const before = (await client.query(OBJECTS)).rows;
   app.write("schema.js", model("integer().default(7)"));
@@ -89,7 +95,11 @@ async function knexMigrations(t) {
   const knex = require("knex")({ client: "pg", connection, migrations: { directory: app.file("migrations") } });
   t.after(() => knex.destroy());
   await knex.migrate.latest();
-  await checkTransactions(client, (work) => knex.transaction((trx) => work(({ sql, args }) => trx.raw(sql, args))));
+  await checkTransactions(
+    client,
+    (work) => knex.transaction((trx) => work(({ sql, args }) => trx.raw(sql, args))),
+    async ({ sql, args }) => (await knex.raw(sql, args)).rows,
+  );
   assert.deepEqual(await deliveredKeys(app), ["501", "501", "?"]);
   await knex.migrate.rollback();
   assert.deepEqual((await client.query(OBJECTS)).rows, []);
@@ -111,8 +121,10 @@ async function prismaMigrate(t) {
 
   const prisma = new (require(app.file("client")).PrismaClient)({ adapter: new PrismaPg(connection) });
   t.after(() => prisma.$disconnect());
-  await checkTransactions(client, (work) =>
-    prisma.$transaction((tx) => work(({ strings, args }) => tx.$executeRaw(strings, ...args))),
+  await checkTransactions(
+    client,
+    (work) => prisma.$transaction((tx) => work(({ strings, args }) => tx.$executeRaw(strings, ...args))),
+    ({ strings, args }) => prisma.$queryRaw(strings, ...args),
   );
   const before = (await client.query(OBJECTS)).rows;
   app.write("prisma/schema.prisma", model("total Int @default(7)"));

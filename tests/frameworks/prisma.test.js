@@ -1,7 +1,7 @@
 const assert = require("node:assert/strict");
 const { test } = require("node:test");
 const { PrismaBetterSqlite3 } = require("@prisma/adapter-better-sqlite3");
-const { application, block, checkTransactions, deliveredKeys, snippet } = require("./recipes.js");
+const { application, block, checkJobObjects, checkTransactions, deliveredKeys, snippet } = require("./recipes.js");
 
 function schema(total) {
   return `generator client {
@@ -33,8 +33,10 @@ async function lifeCycle(t) {
   const { PrismaClient } = require(app.file("client"));
   const prisma = new PrismaClient({ adapter: new PrismaBetterSqlite3({ url: app.file("shop.db") }) });
   t.after(() => prisma.$disconnect());
-  await checkTransactions(app, (work) =>
-    prisma.$transaction((tx) => work(({ strings, args }) => tx.$executeRaw(strings, ...args))),
+  await checkTransactions(
+    app,
+    (work) => prisma.$transaction((tx) => work(({ strings, args }) => tx.$executeRaw(strings, ...args))),
+    ({ strings, args }) => prisma.$queryRaw(strings, ...args),
   );
   await snippet("prisma.js", { prisma, total: 4999 });
 
@@ -42,6 +44,7 @@ async function lifeCycle(t) {
   app.write("prisma/schema.prisma", schema("Int? @default(7)"));
   await app.run("prisma", "db", "push");
   assert.match(await app.run("sqlite3", "shop.db", ".schema Order"), /DEFAULT 7/);
+  checkJobObjects(app.file("shop.db"));
   await snippet("prisma.js", { prisma, total: 1 });
   assert.deepEqual(await deliveredKeys(app), ["1", "2"]);
 }

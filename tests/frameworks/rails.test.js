@@ -1,6 +1,6 @@
 const assert = require("node:assert/strict");
 const { test } = require("node:test");
-const { application, block, blocks, deliveredKeys } = require("./recipes.js");
+const { application, block, blocks, checkJobObjects, deliveredKeys } = require("./recipes.js");
 
 const DATABASE = "storage/development.sqlite3";
 
@@ -69,6 +69,7 @@ async function lifeCycle(t, format) {
   // Rails rebuilds the table for this change, while an event is pending.
   app.write("db/migrate/20260102000000_relax_total.rb", CHANGE);
   await rails("db:migrate");
+  checkJobObjects(app.file(DATABASE));
   await rails("runner", "Order.create!(total: nil)");
   assert.deepEqual(await deliveredKeys(app), ["1", "2", "3"]);
 
@@ -80,6 +81,7 @@ async function lifeCycle(t, format) {
 
   await app.shell(`rm ${DATABASE}* events.jsonl*`);
   await app.shell(block("rails", "load"));
+  checkJobObjects(app.file(DATABASE));
   await rails("runner", "Order.create!(total: 1)");
   assert.deepEqual(await deliveredKeys(app), ["1"]);
 }

@@ -3,8 +3,9 @@
 const assert = require("node:assert/strict");
 const fs = require("node:fs");
 const path = require("node:path");
-const { insertStatement } = require("litepost");
+const { cancelJobStatement, defineJobs, insertStatement, jobStatusStatement } = require("litepost");
 const { readEvents, reset } = require("litepost/testing");
+const schema = require("../../clients/node/schema.json");
 const { DRIVERS, ROOT, project } = require("../../clients/node/test/support.js");
 
 /** The named blocks of a page in write-events, in its order. */
@@ -24,7 +25,7 @@ function block(page, name) {
 /** Runs a JavaScript block of the Node.js page with the given variables. */
 function snippet(name, variables) {
   const AsyncFunction = (async () => {}).constructor;
-  const scope = { insertStatement, ...variables };
+  const scope = { insertStatement, jobStatusStatement, ...variables };
   return new AsyncFunction(...Object.keys(scope), block("node", name))(...Object.values(scope));
 }
 
@@ -36,11 +37,42 @@ function application(t) {
   return { ...app, shell: (commands) => app.run("bash", "-euo", "pipefail", "-c", commands) };
 }
 
+/** Enqueues, reads and cancels a delayed tracked job. `target` has the statements' dialect and schema. */
+async function checkTracking(transaction, select, target = {}) {
+  // An ORM may take such a string for a date.
+  const id = "2030-01-02T03:04:05.000Z";
+  const statement = jobStatusStatement(id, target);
+  const readStatus = async () => statement.toStatus(await select(statement));
+  assert.equal(await readStatus(), null);
+
+  const jobs = defineJobs({ work() {} }, { track: ["work"] });
+  const options = { id, deliverAfter: new Date("2100-01-01"), ...target };
+  await transaction((run) => run(jobs.insertStatement("work", {}, options)));
+  assert.equal((await readStatus()).state, "scheduled");
+
+  await transaction((run) => run(cancelJobStatement({ id, stop: true, ...target })));
+  const { updatedAt, ...status } = await readStatus();
+  const unset = { progress: null, result: null, reason: null, error: null };
+  assert.deepEqual(status, { state: "cancelled", finished: true, attempt: 0, stopping: false, ...unset });
+  assert.ok(Math.abs(Date.now() - updatedAt) < 600_000);
+}
+
+/** Checks that a tool has left the objects of tracked jobs as litepost defines them, with the indexes' conditions. */
+function checkJobObjects(file) {
+  const { db } = DRIVERS["better-sqlite3"](file);
+  const stored = db.prepare("SELECT sql FROM sqlite_master WHERE name GLOB 'litepost_relay_job*'").pluck().all();
+  db.close();
+
+  const normalize = (sql) => sql.replace(" IF NOT EXISTS", "").replaceAll(/\s+/g, " ").trim();
+  assert.deepEqual(stored.map(normalize).sort(), schema.jobs.map(normalize).sort());
+}
+
 /**
  * Checks an ORM's transactions on the migrated, unused shop.db.
  * `transaction(work)` calls `work` with a function that runs an `insertStatement` in the ORM's transaction.
+ * `select(statement)` resolves to a query's rows.
  */
-async function checkTransactions(app, transaction) {
+async function checkTransactions(app, transaction, select) {
   const { db } = DRIVERS["better-sqlite3"](app.file("shop.db"));
   const add = (...event) => transaction((run) => run(insertStatement(...event)));
   const failing = transaction(async (run) => {
@@ -61,6 +93,7 @@ async function checkTransactions(app, transaction) {
       ["501", Buffer.from([0, 255]), 2n ** 60n + 1n, null],
     ],
   );
+  await checkTracking(transaction, select);
   reset(db);
   db.close();
 }
@@ -70,4 +103,15 @@ async function deliveredKeys(app) {
   return (await app.deliver()).map((event) => event.key).sort();
 }
 
-module.exports = { DRIVERS, ROOT, application, block, blocks, checkTransactions, deliveredKeys, snippet };
+module.exports = {
+  DRIVERS,
+  ROOT,
+  application,
+  block,
+  blocks,
+  checkJobObjects,
+  checkTracking,
+  checkTransactions,
+  deliveredKeys,
+  snippet,
+};
