@@ -82,7 +82,8 @@ def progress(value: object) -> None:
     """Sets the progress in a tracked job's status. It never waits, and does nothing outside such a job.
 
     Raises :class:`Cancelled` once the job has been told to stop. A value above 4,096 bytes of JSON, or one that cannot
-    be encoded, is reported in the status's ``error`` instead.
+    be encoded, is reported in the status's ``error`` instead. Another thread needs the job's context, which
+    ``asyncio.to_thread`` and ``contextvars.copy_context().run`` pass on.
     """
     attempt = current_attempt.get()
     if attempt is not None and not attempt.has_ended:
