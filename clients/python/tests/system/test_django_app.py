@@ -83,7 +83,8 @@ def test_the_example_from_creation_to_delivery(project):
 
 def test_each_schema_version_has_a_migration():
     migrations = (Path(litepost.__file__).parent / "django" / "migrations").glob("0*.py")
-    assert len(list(migrations)) == schema.VERSION - 1
+    # The first is for version 2. The one for tracked jobs changes no version.
+    assert len([each for each in migrations if each.stem != "0003_tracked_jobs"]) == schema.VERSION - 1
 
 
 def test_an_existing_outbox_is_adopted_and_upgraded(project):

@@ -54,7 +54,7 @@ def test_migrations_and_flush(project, empty_postgres):
 def test_recorded_migrations_that_were_copied_from_sqlite(project, empty_postgres):
     url = empty_postgres
     project.manage("migrate shop")
-    for name in ("0001_initial", "0002_cancel"):
+    for name in ("0001_initial", "0002_cancel", "0003_tracked_jobs"):
         sql(url, f"INSERT INTO django_migrations (app, name, applied) VALUES ('litepost', '{name}', now())")
     assert "No migrations to apply" in project.manage("migrate")
     project.manage("place_order Ada 1.00")
