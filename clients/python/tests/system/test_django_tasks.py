@@ -163,6 +163,86 @@ def test_the_page_from_enqueue_to_execution(tmp_path, program, api, database, re
     assert "Survey" not in output
 
 
+RESULT_TASKS = """
+import decimal, litepost
+
+@task
+def add(a, b=0):
+    litepost.progress(40)
+    return {"sum": a + b}
+
+@task
+async def measure(text):
+    return len(text)
+
+@task
+def divide(a):
+    return decimal.Decimal(a) / 0
+
+def show(result):
+    errors = [error.exception_class.__name__ for error in result.errors]
+    value = result.return_value if result.status == "SUCCESSFUL" else None
+    times = [time for time in (result.enqueued_at, result.started_at, result.finished_at) if time]
+    assert times == sorted(times)
+    print(result.task.name, result.task.queue_name, result.args, result.kwargs, result.status, value, errors, result.attempts, len(times))
+"""
+ENQUEUE_FOR_RESULTS = """
+from django.db import transaction
+from litepost.django import cancel
+from shop.jobs import *
+results = [add.using(queue_name="mail").enqueue(1, b=2), measure.enqueue("x" * 70_000), divide.enqueue(1), echo.enqueue(), add.enqueue(9)]
+with transaction.atomic():
+    assert cancel(results[-1].id)
+for result in (results[0], results[-1]):
+    result.refresh()
+    show(result)
+record("ids", *(result.id for result in results))
+newest_is_never_pruned = add.enqueue(0)
+"""
+READ_RESULTS = """
+from unittest import TestCase
+from django.db import connection
+from litepost.django import job_status
+from litepost.django.tasks import _exceptions
+from litepost.testing import events
+from shop.jobs import *
+raises = TestCase().assertRaises
+
+*ids, cancelled = json.load(open("ids"))
+assert len(events(connection)) == 1
+for id in ids:
+    show(add.get_backend().get_result(id))
+show(asyncio.run(add.aget_result(ids[0])))
+assert job_status(ids[0]).progress == 40
+raises(_exceptions.TaskResultMismatch, divide.get_result, ids[0])
+for id in (cancelled, "unknown", "\\0"):
+    raises(_exceptions.TaskResultDoesNotExist, add.get_result, id)
+"""
+
+
+@pytest.mark.parametrize(("api", "database"), [("django.tasks", "sqlite"), ("django_tasks", "postgres")])
+def test_results_outlive_their_events(tmp_path, program, api, database, request):
+    url = request.getfixturevalue("empty_postgres") if database == "postgres" else None
+    project = install(configure(tmp_path, program, url) if url else example(tmp_path, program), api)
+    project.append("shop/jobs.py", RESULT_TASKS)
+    config = project.directory / "litepost.toml"
+    config.write_text(config.read_text().replace('retain = "1d"', "").replace("concurrency = 4", ""))
+    assert shell(project, ENQUEUE_FOR_RESULTS).splitlines() == [
+        "add mail [1] {'b': 2} READY None [] 0 1",
+        "add default [9] {} FAILED None ['Cancelled'] 0 2",
+    ]
+
+    drain(project)
+    project.manage("litepost prune --now")
+    assert shell(project, READ_RESULTS).splitlines() == [
+        "add mail [1] {'b': 2} SUCCESSFUL {'sum': 3} [] 1 3",
+        "measure default [] {} SUCCESSFUL 70000 [] 1 3",
+        "divide default [1] {} FAILED None ['DivisionByZero'] 2 3",
+        "echo default [] {} SUCCESSFUL None ['LitepostError'] 1 3",
+        "add mail [1] {'b': 2} SUCCESSFUL {'sum': 3} [] 1 3",
+    ]
+
+
 REPORT = """
 import sys
 from django.conf import settings
@@ -336,7 +416,7 @@ with transaction.atomic():
     raises(Exception, "cannot be imported as shop.jobs.plain", renamed.enqueue)
     raises(Exception, "priority", echo.using, priority=1)
     raises(Exception, "Queue 'other'", echo.using, queue_name="other")
-    raises(NotImplementedError, "", echo.enqueue().refresh)
+    echo.enqueue()
 with django.test.override_settings(TASKS={"default": {"BACKEND": "litepost.django.tasks.Backend", "OPTIONS": {"db": 1}}}):
     raises(django.core.exceptions.ImproperlyConfigured, "unknown option 'db'", echo.enqueue)
 """
@@ -348,14 +428,16 @@ def test_another_database_local_times_and_cancelling(project):
     settings = """
 USE_TZ, TIME_ZONE = False, "Asia/Tokyo"
 DATABASES["jobs"] = {**DATABASES["default"], "NAME": BASE_DIR / "jobs.db"}
-TASKS["jobs"] = {"BACKEND": "litepost.django.tasks.Backend", "OPTIONS": {"database": "jobs"}}
+TASKS["jobs"] = {"BACKEND": "litepost.django.tasks.Backend", "OPTIONS": {"database": "jobs", "track": False}}
 """
     code = """
 from datetime import datetime
 from django.db import transaction
 from litepost.django import cancel
 from shop.jobs import echo, flaky
-flaky.using(backend="jobs", run_after=datetime(2020, 1, 1, 9)).enqueue()
+from unittest import TestCase
+result = flaky.using(backend="jobs", run_after=datetime(2020, 1, 1, 9)).enqueue()
+TestCase().assertRaises(NotImplementedError, result.refresh)
 with transaction.atomic(using="jobs"):
     result = echo.using(backend="jobs", run_after=datetime(2099, 1, 1)).enqueue()
     assert cancel(result.id, using="jobs")
@@ -366,7 +448,7 @@ with transaction.atomic(using="jobs"):
     shell(project, code)
     assert testing.events(project.database) == []
     [event] = testing.events(project.directory / "jobs.db")
-    assert event.deliver_after == 1_577_836_800_000
+    assert (event.deliver_after, event.headers) == (1_577_836_800_000, {})
     drain(project, "--database jobs")
     assert lines(project, "calls") == [[event.id, "default", True]] * 2
 
@@ -398,8 +480,10 @@ class AsyncTests(TestCase):
         from shop.jobs import count
 
         checkout("Ada", 10)
-        count.enqueue(False)
+        result = count.enqueue(False)
         self.assertEqual([event.type for event in deliver(connection, run, "tasks.default")], ["shop.jobs.count"])
+        result.refresh()
+        self.assertEqual((result.status, result.attempts), ("SUCCESSFUL", 1))
 """
 
 

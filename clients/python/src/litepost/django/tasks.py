@@ -5,12 +5,15 @@ Invariant: the handler calls nothing but the function of a ``Task``, whatever an
 
 from __future__ import annotations
 
+import builtins
 import importlib
 import importlib.util
 import inspect
+import re
+import time
 import traceback
 import uuid
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime, timezone
 from typing import Any
 
@@ -23,9 +26,12 @@ from django.utils.module_loading import import_string
 from django.utils.timezone import get_default_timezone, is_naive, make_aware, make_naive, now
 
 from .._handler_result import await_result, check_result, run_generator
+from .._job_status import JobStatus
+from .._tracking import TRACK_HEADER, current_attempt, require_tracking
 from ..event import make_id
 from ..handler import Event, Permanent
 from . import enqueue
+from ._task_records import TaskRecord, find_record, job_result
 
 __all__ = ["Backend", "run"]
 
@@ -49,10 +55,16 @@ _BaseTaskBackend: Any = getattr(_module("backends.base"), "BaseTaskBackend", _Wi
 
 _PAYLOAD_TYPES = {"args": list, "kwargs": dict, "backend": str, "queue_name": str}
 _WORKER_ID = uuid.uuid4().hex
+_STATUSES = {"running": "RUNNING", "done": "SUCCESSFUL", "dead": "FAILED", "cancelled": "FAILED"}
+# How Python begins the description of an exception.
+_EXCEPTION_CLASS = re.compile(r"(\w+\.)*(\w+)(?=: |$)")
 
 
 class Backend(_BaseTaskBackend):
-    """Stores each task as an event with the topic ``tasks.QUEUE``. The option ``database`` is a database alias."""
+    """Stores each task as an event with the topic ``tasks.QUEUE``.
+
+    The option ``database`` is a database alias. With ``track`` set to False, tasks have no results.
+    """
 
     supports_defer = True
     supports_async_task = True
@@ -60,9 +72,12 @@ class Backend(_BaseTaskBackend):
     def __init__(self, alias: str, params: dict[str, Any]) -> None:
         _BaseTaskBackend.__init__(self, alias, params)
         for name in self.options:
-            if name != "database":
-                raise ImproperlyConfigured(f"TASKS[{alias!r}]: unknown option {name!r}; the only option is 'database'")
+            if name not in ("database", "track"):
+                raise ImproperlyConfigured(f"TASKS[{alias!r}]: unknown option {name!r}; use 'database' or 'track'")
         self._database: str = self.options.get("database", DEFAULT_DB_ALIAS)
+        self.supports_get_result: bool = self.options.get("track", True)
+        if type(self.supports_get_result) is not bool:
+            raise ImproperlyConfigured(f"TASKS[{alias!r}]: the option 'track' must be True or False")
 
     def enqueue(self, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         """Writes the event in the open ``atomic`` block, or commits it if there is none. Returns a ``TaskResult``."""
@@ -78,6 +93,22 @@ class Backend(_BaseTaskBackend):
         _signals.task_enqueued.send(type(self), task_result=result)
         return result
 
+    def get_result(self, result_id: str) -> Any:
+        """The task's current ``TaskResult``. Raises ``TaskResultDoesNotExist`` for one that is unknown or forgotten."""
+        if not self.supports_get_result:
+            return _BaseTaskBackend.get_result(self, result_id)
+
+        record = find_record(connections[self._database], str(result_id))
+        if record is None:
+            raise _exceptions.TaskResultDoesNotExist(result_id)
+        try:
+            result = _result_of_event(record.event)
+        except (ImportError, Permanent) as error:
+            raise _exceptions.TaskResultDoesNotExist(result_id) from error
+
+        _update(result, **_recorded_fields(record))
+        return result
+
     def _write(self, result: Any) -> None:
         task = result.task
         run_after: datetime | None = task.run_after
@@ -87,15 +118,25 @@ class Backend(_BaseTaskBackend):
         if run_after is not None:
             payload["run_after"] = run_after
         topic = f"tasks.{task.queue_name}"
-        enqueue(topic, payload, using=self._database, type=task.module_path, deliver_after=run_after, id=result.id)
+        headers = {TRACK_HEADER: "1"} if self.supports_get_result else None
+        enqueue(
+            topic,
+            payload,
+            using=self._database,
+            type=task.module_path,
+            headers=headers,
+            deliver_after=run_after,
+            id=result.id,
+        )
 
 
-def run(event: Event) -> Awaitable[None] | None:
+def run(event: Event) -> object:
     """The handler: ``connection.python = "litepost.django.tasks:run"``.
 
     A sync task runs in the calling thread. For an async task, or one that returns a coroutine, this returns an
     awaitable for the handler's event loop.
     """
+    require_tracking(event)
     attempt = _Attempt(event)
     if inspect.iscoroutinefunction(attempt.function):
         return attempt.run_async()
@@ -106,22 +147,15 @@ class _Attempt:
     """One call of a task, with its signals. A receiver's error is logged, and does not repeat a finished task."""
 
     def __init__(self, event: Event) -> None:
-        payload = _checked_payload(event)
-        run_after = _local(datetime.fromisoformat(payload["run_after"])) if "run_after" in payload else None
-        task = _find_task(event.type).using(
-            backend=payload.get("backend"),
-            queue_name=payload["queue_name"],
-            priority=_base.DEFAULT_TASK_PRIORITY,
-            run_after=run_after,
-        )
-        enqueued_at = _local(datetime.fromtimestamp(event.created_at / 1000, timezone.utc))
-        self.function: Callable[..., Any] = task.func
-        self._sender: object = task.get_backend().__class__
-        self._result = _new_result(task, event.id, payload["args"], payload["kwargs"], enqueued_at)
+        self._event = event
+        self._started_at = time.time_ns() // 1_000_000
+        self._result = _result_of_event(event)
+        self.function: Callable[..., Any] = self._result.task.func
+        self._sender: object = self._result.task.get_backend().__class__
         # Django counts attempts by this list. The workers of earlier attempts are not recorded.
         self._result.worker_ids.extend([""] * (event.attempt - 1) + [_WORKER_ID])
 
-    def run(self) -> Awaitable[None] | None:
+    def run(self) -> object:
         self._start()
         try:
             value = run_generator(self._call())
@@ -130,21 +164,20 @@ class _Attempt:
         except BaseException as error:
             self._fail(error)
             raise
-        self._succeed(value)
-        return None
+        return self._succeed(value)
 
-    async def run_async(self) -> None:
+    async def run_async(self) -> object:
         # Receivers may use the ORM, which refuses to run in an event loop.
         await sync_to_async(self._start)()
-        await self._finish(self._call)
+        return await self._finish(self._call)
 
-    async def _finish(self, get_work: Callable[[], object]) -> None:
+    async def _finish(self, get_work: Callable[[], object]) -> object:
         try:
             value = await await_result(get_work())
         except BaseException as error:
             await sync_to_async(self._fail)(error)
             raise
-        await sync_to_async(self._succeed)(value)
+        return await sync_to_async(self._succeed)(value)
 
     def _call(self) -> Any:
         context = [_base.TaskContext(task_result=self._result)] if self._result.task.takes_context else []
@@ -154,9 +187,11 @@ class _Attempt:
         at = now()
         self._report(_signals.task_started, status=_base.TaskResultStatus.RUNNING, started_at=at, last_attempted_at=at)
 
-    def _succeed(self, value: object) -> None:
+    def _succeed(self, value: object) -> object:
+        """Returns the result for the relay to store."""
         status = _base.TaskResultStatus.SUCCESSFUL
         self._report(_signals.task_finished, status=status, finished_at=now(), _return_value=value)
+        return job_result(self._event, self._started_at, value) if current_attempt.get() else None
 
     def _fail(self, error: BaseException) -> None:
         path = f"{type(error).__module__}.{type(error).__qualname__}"
@@ -164,10 +199,63 @@ class _Attempt:
         self._report(_signals.task_finished, status=_base.TaskResultStatus.FAILED, finished_at=now(), errors=errors)
 
     def _report(self, signal: Any, **changes: object) -> None:
-        # A TaskResult is frozen; Django's own backends update it in the same way.
-        for name, value in changes.items():
-            object.__setattr__(self._result, name, value)
+        _update(self._result, **changes)
         signal.send_robust(self._sender, task_result=self._result)
+
+
+def _update(result: Any, **changes: object) -> None:
+    # A TaskResult is frozen; Django's own backends update it in the same way.
+    for name, value in changes.items():
+        object.__setattr__(result, name, value)
+
+
+def _result_of_event(event: Event) -> Any:
+    """The result as it was at the enqueue."""
+    payload = _checked_payload(event)
+    run_after = _local(datetime.fromisoformat(payload["run_after"])) if "run_after" in payload else None
+    task = _find_task(event.type).using(
+        backend=payload.get("backend"),
+        queue_name=payload["queue_name"],
+        priority=_base.DEFAULT_TASK_PRIORITY,
+        run_after=run_after,
+    )
+    return _new_result(task, event.id, payload["args"], payload["kwargs"], _from_millis(event.created_at))
+
+
+def _recorded_fields(record: TaskRecord) -> dict[str, object]:
+    """The fields of a result that change after the enqueue."""
+    status = record.status
+    updated_at = _from_millis(status.updated_at)
+    # Until a task has succeeded, the status has no time but that of its last change.
+    started_at = _from_millis(record.started_at or status.updated_at) if status.attempt else None
+    return {
+        "status": _base.TaskResultStatus[_STATUSES.get(status.state, "READY")],
+        "started_at": started_at,
+        "last_attempted_at": started_at,
+        "finished_at": updated_at if status.finished else None,
+        "worker_ids": [""] * status.attempt,
+        "errors": _errors(status, record.error or status.error),
+        "_return_value": record.return_value,
+    }
+
+
+def _errors(status: JobStatus, message: str | None) -> list[Any]:
+    """The last error, if there is one. The status has its message, which stands in for the traceback."""
+    if status.state == "cancelled":
+        return [_base.TaskError(exception_class_path="litepost.Cancelled", traceback="the task was cancelled")]
+    message = message or status.reason
+    return [_base.TaskError(exception_class_path=_exception_path(message), traceback=message)] if message else []
+
+
+def _exception_path(message: str) -> str:
+    """The class that a message names. A timeout, a crash or an expiry has none, and counts as a ``LitepostError``."""
+    named = _EXCEPTION_CLASS.match(message)
+    if named and named[1]:
+        return named[0]
+
+    builtin = named and getattr(builtins, named[0], None)
+    is_builtin = isinstance(builtin, type) and issubclass(builtin, BaseException)
+    return f"builtins.{named[0]}" if named and is_builtin else "litepost.LitepostError"
 
 
 def _new_result(task: Any, id: str, args: Sequence[Any], kwargs: Mapping[str, Any], enqueued_at: datetime) -> Any:
@@ -222,6 +310,10 @@ def _require_importable(task: Any) -> None:
         raise invalid(f"the task cannot be imported as {task.module_path}; define it with @task in a module")
 
 
-def _local(time: datetime) -> datetime:
+def _from_millis(millis: int) -> datetime:
+    return _local(datetime.fromtimestamp(millis / 1000, timezone.utc))
+
+
+def _local(moment: datetime) -> datetime:
     """The time in the form that ``django.utils.timezone.now`` returns."""
-    return time if settings.USE_TZ else make_naive(time, get_default_timezone())
+    return moment if settings.USE_TZ else make_naive(moment, get_default_timezone())
