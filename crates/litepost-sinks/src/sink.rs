@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 pub use litepost_connect::settings::{SinkConfigError, SinkSettings};
-#[doc(hidden)]
-pub use litepost_engine::sink::{DeliveryPreview, HandlerConnection};
 pub use litepost_engine::sink::{
     Batch, LedgerAccess, LedgerRow, LedgerSelector, LogPeek, Sink, SinkCapabilities, SinkContext, SinkFactory,
     ledger_rows,
 };
+#[doc(hidden)]
+pub use litepost_engine::sink::{DeliveryPreview, HandlerConnection};
 
 /// What a sink type tells about itself: one entry in the registry, from which configuration, `litepost sinks`, docs
 /// and the conformance tests follow.

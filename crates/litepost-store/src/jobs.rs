@@ -22,6 +22,17 @@ const TRACK_HEADER: &str = "litepost-track";
 /// The longest id of a tracked job. The indexes in PostgreSQL leave out longer ones.
 pub const ID_BYTES_MAX: usize = 200;
 
+/// A failure as a status and a hook tell it, which applications show to their users.
+#[must_use]
+pub fn error_text(code: Option<&str>, message: &str) -> String {
+    match code {
+        // These messages have the program's path and its last output, which may be a traceback.
+        Some("exited" | "protocol") => "the job's process ended unexpectedly".to_owned(),
+        // PostgreSQL cannot store NUL.
+        _ => message.replace('\0', "\u{fffd}"),
+    }
+}
+
 /// The rows that one step of pruning examines.
 const PRUNE_PAGE_ROWS: u16 = 1_000;
 

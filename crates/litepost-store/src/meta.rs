@@ -140,6 +140,8 @@ families! {
     fn compat_namespace(name: &str) = "compat_namespace:{name}", Outbox, Moves,
         "Present for each namespace that `litepost.compat` has opened";
     fn tested(seq: i64) = "tested:{seq}", Outbox, Moves, "The position of an event that a test helper's `deliver` has handled";
+    fn tested_hook(seq: i64) = "tested_hook:{seq}", Outbox, Moves,
+        "JSON: the death of a job whose hook a test helper's `deliver` has yet to call";
     fn state_name(destination: &str) = "state_name:{destination}", Destination, Moves,
         "The name under which a renamed destination keeps its own state";
     fn renaming(destination: &str) = "renaming:{destination}", Destination, Moves, "The new name, during a rename";

@@ -23,7 +23,7 @@ const TIMEOUT: [&str; 3] = ["timeout", "--kill-after=10", "15m"];
 const NAMED_PARTS: [(&str, &str); 3] = [("brokers", "sqs sns"), ("drain", "--curve"), ("drain", "--curves")];
 
 /// Every script, with the number of binaries that it takes and the arguments for its sizes.
-const SCRIPTS: [(&str, usize, &str); 20] = [
+const SCRIPTS: [(&str, usize, &str); 21] = [
     (PUSH, 0, "--turns 100 --backlog 0 1000"),
     ("clients/python/benches/writer_bad_link.py", 1, "--seconds=1"),
     ("clients/python/benches/writer_drain.py", 1, "--rows=500 --turns=1"),
@@ -48,6 +48,7 @@ const SCRIPTS: [(&str, usize, &str); 20] = [
     ("tests/bench/servers.py", 1, ""),
     ("tests/bench/slow_link.py", 1, "--seconds=5"),
     ("tests/bench/sql_ledger.py", 2, "--events=1000 --rounds=1"),
+    ("tests/bench/tracked_jobs.py", 1, ""),
 ];
 
 /// The arguments that make a script's run tiny.

@@ -20,7 +20,7 @@ from ._job_status import job_status
 from ._jobs import hooked_jobs, runs_jobs
 from ._tracking import TRACK_HEADER, TrackedAttempt, current_attempt
 from .event import make_id
-from .handler import Permanent, Unavailable
+from .handler import Permanent
 
 _HOOK_PREFIX = "tested_hook:"
 _WAITING_HOOKS = f"SELECT name, value FROM litepost_meta WHERE substr(name, 1, {len(_HOOK_PREFIX)}) = '{_HOOK_PREFIX}'"  # noqa: S608
@@ -125,7 +125,7 @@ class Relay:
             self._write_status(row, "cancelled", progress=progress)
             return "cancelled"
 
-        state = "dead" if isinstance(error, Permanent) else "waiting" if isinstance(error, Unavailable) else "retrying"
+        state = "dead" if isinstance(error, Permanent) else "retrying"
         reason = "permanent" if state == "dead" else None
         self._write_status(row, state, progress=progress, reason=reason, error=describe(error))
         return state

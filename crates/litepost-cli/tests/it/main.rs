@@ -81,6 +81,9 @@ mod system;
 mod systemd;
 mod tail;
 mod top;
+mod tracked_jobs;
+#[path = "../tracking/mod.rs"]
+mod tracking;
 mod turns;
 mod two_relays;
 mod variables;

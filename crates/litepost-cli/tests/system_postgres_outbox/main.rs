@@ -22,4 +22,7 @@ mod secrets;
 mod sessions;
 mod support;
 mod takeovers;
+mod tracked_jobs;
+#[path = "../tracking/mod.rs"]
+mod tracking;
 mod writer_class;

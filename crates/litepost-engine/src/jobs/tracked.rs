@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use litepost_core::{EventRef, Outcome, Rejection, Unavailable, UnavailableKind};
 use litepost_store::StoreError;
-use litepost_store::jobs::{AttemptEnd, ID_BYTES_MAX, JobReport, JobState, JobStep, JobWrite, JobWriteOutcome};
+use litepost_store::jobs::{
+    AttemptEnd, ID_BYTES_MAX, JobReport, JobState, JobStep, JobWrite, JobWriteOutcome, error_text,
+};
 use tokio_util::sync::CancellationToken;
 
 use super::LaneJobs;
@@ -132,8 +134,10 @@ impl TrackedJob {
     pub(crate) async fn end(&self, outcome: &Outcome) -> Result<JobState, Unavailable> {
         let end = match outcome {
             Outcome::Delivered => AttemptEnd::Returned,
-            Outcome::Rejected(Rejection { message, .. })
-            | Outcome::Unavailable(Unavailable { message, unsent: false, .. }) => AttemptEnd::Failed(message.clone()),
+            Outcome::Rejected(Rejection { code, message, .. }) => AttemptEnd::Failed(error_text(Some(code), message)),
+            Outcome::Unavailable(Unavailable { message, unsent: false, .. }) => {
+                AttemptEnd::Failed(error_text(None, message))
+            }
             Outcome::Unavailable(_) | Outcome::Deferred => AttemptEnd::Withdrawn,
         };
         let report = self.report();

@@ -9,7 +9,7 @@ use litepost_core::{DEAD_JOB_TOPIC, DeadReason, Millis, Seq};
 use serde_json::json;
 use serde_json::value::to_raw_value;
 
-use super::{ID_BYTES_MAX, JobChange, JobEvent, JobState, JobStatus, TRACK_HEADER, is_tracked};
+use super::{ID_BYTES_MAX, JobChange, JobEvent, JobState, JobStatus, TRACK_HEADER, error_text, is_tracked};
 use crate::lanes::Lease;
 use crate::{StoreError, StoredState};
 
@@ -100,9 +100,8 @@ fn mark_dead<'a>(
     if is_written { Ok(states) } else { Err(StoreError::JobLocked) }
 }
 
-/// PostgreSQL cannot store NUL.
 fn message_of(letter: &DeadLetter) -> Option<String> {
-    letter.error.as_ref().map(|error| error.message.replace('\0', "\u{fffd}"))
+    letter.error.as_ref().map(|error| error_text(letter.error_code.as_deref(), &error.message))
 }
 
 fn hook_event(event: &JobEvent, letter: &DeadLetter) -> HookEvent {
