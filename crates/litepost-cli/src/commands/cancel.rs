@@ -135,7 +135,10 @@ fn explain_refusal(outboxes: &[&SelectedOutbox], id: Option<&str>) -> CommandErr
         ),
         None => CommandError::user(
             "nothing was cancelled: there is no such scheduled event, or it is due or cancelled already",
-            hint!("run `litepost where ID` to see the event's state"),
+            hint!(
+                "a due job can be cancelled only if it is tracked; run `litepost where {}` to see the event's state",
+                id.unwrap_or("ID")
+            ),
         ),
     }
 }

@@ -108,7 +108,9 @@ fn a_stop_timeout_interrupts_calls_and_requests_without_using_an_attempt() {
 fn a_process_ends_normally_after_max_calls() {
     with_app(|app| {
         app.set_up(&format!("{SINK}connection.max_calls = 2"));
-        ["a", "b", "c", "d", "e"].iter().for_each(|id| app.enqueue(id, "good"));
+        for id in ["a", "b", "c", "d", "e"] {
+            app.enqueue(id, "good");
+        }
         app.drain();
 
         let mut ids_by_process = BTreeMap::<String, String>::new();

@@ -70,7 +70,9 @@ fn an_open_cancellation_delays_only_its_own_job() {
     let shop = Shop::start("");
     with_app(&shop, |app| {
         app.set_up(SINK);
-        ["a", "b", "c"].iter().for_each(|id| app.enqueue(id, "good"));
+        for id in ["a", "b", "c"] {
+            app.enqueue(id, "good");
+        }
         let [committed, undone] = ["a", "b"].map(|id| OpenCancellation::begin(&shop, id));
 
         let mut relay = shop.relay();
@@ -82,7 +84,9 @@ fn an_open_cancellation_delays_only_its_own_job() {
         assert_eq!(app.called_types(), ["good"; 2]);
 
         // The transaction decides whether a dead job calls its hook, and operators are not locked out meanwhile.
-        ["d", "e"].iter().for_each(|id| app.enqueue(id, "late"));
+        for id in ["d", "e"] {
+            app.enqueue(id, "late");
+        }
         let [committed, undone] = ["d", "e"].map(|id| OpenCancellation::begin(&shop, id));
         let mut relay = shop.relay();
         relay.until_logged("cannot save a dead letter; retrying");

@@ -96,6 +96,10 @@ pub(crate) fn an_operator_sees_cancels_and_stops_jobs(app: &JobsApp<'_>) {
         app.project.good(&["where", "a"]).contains("whose event was pruned\n  job      cancelled, attempt 1")
     });
     assert!(relay.get("/events/0/a").1.contains("cancelled, attempt 1"));
+
+    app.enqueue("d", "good");
+    relay.until("the reused id is refused", |_| (app.sql)("SELECT id, error_code FROM litepost_dead") == "d|id_reused");
+    assert_eq!(app.called_types().len(), 3);
 }
 
 pub(crate) fn a_dead_job_calls_its_hook_and_waits_again_after_a_replay(app: &JobsApp<'_>) {
@@ -163,7 +167,9 @@ pub(crate) fn a_cancellation_is_kept_while_its_job_could_come_back(app: &JobsApp
 pub(crate) fn a_job_that_cannot_be_tracked_waits_with_its_reason(app: &JobsApp<'_>, drop_objects: &[&str]) {
     let reasons = || (app.sql)("SELECT destination, attempts, error FROM litepost_blocked");
     app.set_up(SINK);
-    drop_objects.iter().for_each(|sql| drop((app.sql)(sql)));
+    for sql in drop_objects {
+        (app.sql)(sql);
+    }
     app.enqueue("a", "good");
     app.enqueue("b", "late");
 

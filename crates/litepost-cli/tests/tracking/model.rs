@@ -127,7 +127,9 @@ pub(crate) fn run(app: &JobsApp<'_>, steps: u32) {
         std::thread::sleep(Duration::from_millis(random.random_range(0..20)));
     }
 
-    relays.iter_mut().for_each(|relay| _ = relay.terminate());
+    for relay in &mut relays {
+        _ = relay.terminate();
+    }
     litepost_testkit::until("nothing is pending", || {
         let is_drained = app.project.litepost(&["run", "--until-idle"]).code == 0;
         is_drained && app.project.json(&["status"])["destinations"][0]["pending"] == 0

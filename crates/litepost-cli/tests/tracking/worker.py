@@ -66,4 +66,5 @@ for call in map(json.loads, iter(sys.stdin.readline, "")):
         outcome.setdefault("result", token)
     send({"batch": call["batch"], "outcomes": [outcome]})
 
-open("exits", "a").write(f"{os.getpid()}\n")
+with open("exits", "a") as exits:
+    exits.write(f"{os.getpid()}\n")

@@ -70,7 +70,16 @@ impl TrackedJob {
         let (mut contended_count, mut has_warned) = (0, false);
         loop {
             match self.write(step.clone()).await {
+                Ok(JobWriteOutcome::Stored { state: JobState::Done, .. }) if matches!(step, JobStep::Claim(_)) => {
+                    let (destination, event_id) = (&self.lane.lease.destination, &*self.event.id);
+                    tracing::info!(%destination, event_id, "a tracked job is done already, and does not run again");
+                    return Claim::Finished;
+                }
                 Ok(JobWriteOutcome::Stored { state, .. }) if state.is_final() => return Claim::Finished,
+                Ok(JobWriteOutcome::IdReused) => {
+                    let message = "a finished job has this id; enqueue each tracked job with a new one";
+                    return reject(Rejection::never("id_reused", message));
+                }
                 Ok(JobWriteOutcome::Stored { .. }) => return Claim::Granted,
                 Ok(JobWriteOutcome::LeaseLost) => return fail(lease_lost()),
                 Ok(JobWriteOutcome::RunBy(sink)) => {
@@ -149,9 +158,15 @@ impl TrackedJob {
         let (mut contended_count, mut has_warned) = (0, false);
         loop {
             match self.write(step.clone()).await {
-                Ok(JobWriteOutcome::Stored { state, .. }) => return Ok(state),
-                // The other sink has taken the row meanwhile, and records its own run.
-                Ok(JobWriteOutcome::RunBy(_)) => return Ok(JobState::Running),
+                Ok(JobWriteOutcome::Stored { state, .. }) => {
+                    if let (JobState::Cancelled, JobStep::End(_, AttemptEnd::Failed(error))) = (state, &step) {
+                        let (destination, event_id) = (&self.lane.lease.destination, &*self.event.id);
+                        tracing::info!(%destination, event_id, error, "a job has stopped on request");
+                    }
+                    return Ok(state);
+                }
+                // Another run has taken the row meanwhile, and records its own end.
+                Ok(JobWriteOutcome::RunBy(_) | JobWriteOutcome::IdReused) => return Ok(JobState::Running),
                 Ok(JobWriteOutcome::LeaseLost) => return Err(lease_lost()),
                 Ok(JobWriteOutcome::Contended) if contended_count < CLAIM_TRIES_MAX => contended_count += 1,
                 Ok(JobWriteOutcome::Contended) => self.warn_once(&mut has_warned, &StoreError::JobLocked),
@@ -163,7 +178,8 @@ impl TrackedJob {
     }
 
     async fn write(&self, step: JobStep) -> Result<JobWriteOutcome, OutboxError> {
-        self.lane.write(JobWrite { id: self.event.id.to_string(), other_takers: self.other_takers.clone(), step }).await
+        let (id, created_at) = (self.event.id.to_string(), self.event.created_at);
+        self.lane.write(JobWrite { id, created_at, other_takers: self.other_takers.clone(), step }).await
     }
 
     fn warn_once(&self, has_warned: &mut bool, error: &StoreError) {

@@ -48,6 +48,8 @@ pub enum JobStep {
 pub struct JobWrite {
     /// The job's id.
     pub id: String,
+    /// When its event was enqueued, by the producer's clock.
+    pub created_at: Millis,
     /// The other configured destinations that take the job's event.
     pub other_takers: Vec<String>,
     /// What has happened.
@@ -66,10 +68,27 @@ pub enum JobWriteOutcome {
     },
     /// This one of [`JobWrite::other_takers`] runs the job too, and has its row.
     RunBy(String),
+    /// The row belongs to an earlier job with this id, which had finished before this one was enqueued.
+    IdReused,
     /// Another transaction has changed or locked the row. Nothing is written, and the step may be repeated.
     Contended,
     /// Another process has the lane.
     LeaseLost,
+}
+
+/// How far a producer's clock may be ahead of the database's, which dates a cancellation.
+const CLOCK_TOLERANCE_MS: i64 = 1_000;
+
+impl JobWrite {
+    /// Whether the row was final before this job's event existed. The relay never dates a row before its event.
+    fn reuses_id_of(&self, row: &JobStatus) -> bool {
+        match row.state {
+            JobState::Done => self.created_at > row.updated_at,
+            // One with a `reason` has a dead letter, whose replay is a later event.
+            JobState::Cancelled => row.reason.is_none() && self.created_at > row.updated_at.plus(CLOCK_TOLERANCE_MS),
+            _ => false,
+        }
+    }
 }
 
 impl JobStep {
@@ -98,14 +117,13 @@ impl JobStep {
                 error: row.error.clone(),
                 ..JobStatus::default()
             },
-            Self::Cover(report) => done(report),
             Self::Progress(_) | Self::End(..) if row.state != JobState::Running => return None,
             Self::Progress(report) => JobStatus {
                 error: report.problem.clone().or_else(|| row.error.clone()),
                 stopping: row.stopping,
                 ..with_report(JobState::Running, report)
             },
-            Self::End(report, AttemptEnd::Returned) => done(report),
+            Self::Cover(report) | Self::End(report, AttemptEnd::Returned) => done(report),
             Self::End(report, _) if row.stopping => with_report(JobState::Cancelled, report),
             Self::End(report, AttemptEnd::Failed(message)) => {
                 JobStatus { error: Some(message.clone()), ..with_report(JobState::Retrying, report) }
@@ -150,10 +168,12 @@ fn write_together(
         let other_sink = row.sink.as_ref().filter(|sink| write.other_takers.contains(sink));
         let outcome = match (other_sink, write.step.apply(&row)) {
             (Some(sink), _) if row.state != JobState::Cancelled => JobWriteOutcome::RunBy(sink.clone()),
+            (_, None) if write.reuses_id_of(&row) => JobWriteOutcome::IdReused,
             (_, None) => stored(&row),
             (_, Some(_)) if !changed_ids.insert(&write.id) => JobWriteOutcome::Contended,
             (_, Some(new)) => {
-                let new = JobStatus { sink: Some(lease.destination.to_string()), updated_at: now, ..new };
+                let updated_at = now.max(write.created_at);
+                let new = JobStatus { sink: Some(lease.destination.to_string()), updated_at, ..new };
                 let outcome = stored(&new);
                 changed_indexes.push(outcomes.len());
                 changes.push(JobChange { id: &write.id, old, new });
