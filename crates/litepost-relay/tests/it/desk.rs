@@ -94,7 +94,8 @@ impl Desk {
                 other => other.to_string(),
             }
         };
-        text.lines().map(payload).collect()
+        // The relay may be writing the last line.
+        text.split_inclusive('\n').filter(|line| line.ends_with('\n')).map(payload).collect()
     }
 
     /// `[app.shop]` with `keys`, then the sink `audit` (a file) and the target `copy`, each with keys of its own.
