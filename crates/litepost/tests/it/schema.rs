@@ -182,7 +182,7 @@ fn repair_keeps_the_rows_and_additions_of_a_copied_table() {
     )
     .unwrap();
     let (_, repair) = schema::repair(&mut app).unwrap();
-    assert_eq!((repair.recreated.len(), repair.lost), (23, vec![]));
+    assert_eq!((repair.recreated.len(), repair.lost), (25, vec![]));
     app.execute_batch("INSERT INTO litepost_outbox (topic, payload, tenant) VALUES ('t', '007', 'c')").unwrap();
     let rows = "SELECT group_concat(quote(payload) || tenant ORDER BY seq) FROM litepost_outbox INDEXED BY by_tenant \
                 JOIN notes USING (seq)";

@@ -222,7 +222,8 @@ fn damaged_files_are_told_and_not_made_worse() {
         error.replace(&damaged.path.display().to_string(), "FILE")
     };
     let mut page = whole.clone();
-    page[whole.len() / 2..][..8_192].fill(0xa5);
+    // The first half of the file is mostly the schema.
+    page[(whole.len() * 3 / 4) & !4_095..][..8_192].fill(0xa5);
     assert_eq!(told(&page), "reading the log: the database is damaged (SQLite code 11)");
     assert_eq!(
         told(&whole[..(whole.len() / 2) & !4_095]),
