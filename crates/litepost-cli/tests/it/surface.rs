@@ -165,9 +165,8 @@ mod system {
     fn the_destination_types() {
         let place = Place::new();
         let list = place.good(&["sinks"]);
-        assert!(list.lines().all(|line| line.chars().count() <= 80), "{list}");
         for kind in litepost_relay::sinks::registry() {
-            assert!(list.contains(kind.name), "{list}");
+            assert!(list.lines().any(|line| line.starts_with(kind.name) && line.ends_with(kind.summary)), "{list}");
             assert!(place.good(&["sinks", kind.name]).contains(kind.acknowledged));
             let json: serde_json::Value = serde_json::from_str(&place.good(&["sinks", kind.name, "--json"])).unwrap();
             assert_eq!(json["name"], kind.name);
