@@ -116,7 +116,7 @@ mod system {
         "create_stream delivered_if no_subscriber persistent qos retain sync unroutable",
         // Limits and timeouts.
         "ack_timeout_ms connect_timeout_ms delivery_timeout_ms host_parallel host_per_second keep_alive_s packet_bytes_max \
-         parallel per_key_in_flight processes record_bytes_max request_bytes_max timeout_ms window",
+         max_calls parallel per_key_in_flight processes record_bytes_max request_bytes_max timeout_ms window",
         // The setup of a client or a program.
         "allow_private_addresses client_id cwd env exact_client_id export_dotenv interpreter options region settings version",
     ];
