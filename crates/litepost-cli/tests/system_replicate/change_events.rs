@@ -135,7 +135,10 @@ fn drain_waits_for_the_notice_of_a_migration() {
     drain.until_logged("the capture of the table users is interrupted");
     let _relay = project.start(&["run"]);
     assert_eq!(drain.wait().code(), Some(0));
-    assert_eq!(bodies(&server)[0]["message"]["reason"], "schema_changed");
+
+    // The notice and the rows have different keys, so they may arrive in any order.
+    let oldest_event = bodies(&server).into_iter().min_by_key(|body| body["source"]["seq"].as_i64()).unwrap();
+    assert_eq!(oldest_event["message"]["reason"], "schema_changed");
 }
 
 #[test]
