@@ -17,7 +17,8 @@
 
 use litepost::{Cancellation, EnqueueError, NewEvent};
 pub use litepost_postgres::contract::Enqueued;
-use litepost_postgres::contract::{self, CANCEL, ENQUEUE, OutboxInsert};
+use litepost_postgres::contract::{self, CANCEL, ENQUEUE, ENQUEUE_MANY, InsertBatch, OutboxInsert};
+use sqlx::postgres::PgRow;
 use sqlx::{Executor as _, PgConnection, Postgres, Row as _, Transaction};
 
 /// Writes one event in the transaction. It is delivered once the transaction has committed, and not otherwise.
@@ -38,9 +39,9 @@ pub async fn enqueue_many<'e>(
     execute_raw(tx, SAVEPOINT).await?;
 
     let mut enqueued_events = Vec::new();
-    for event in events {
-        match insert_event(tx, OutboxInsert::new(event)).await {
-            Ok(enqueued) => enqueued_events.push(enqueued),
+    for batch in InsertBatch::divide(events) {
+        match insert_batch(tx, batch).await {
+            Ok(enqueued) => enqueued_events.extend(enqueued),
             Err(error) => return finish_savepoint(tx, Err(error)).await,
         }
     }
@@ -81,6 +82,17 @@ async fn execute_raw(connection: &mut PgConnection, sql: &'static str) -> Result
     connection.execute(sqlx::raw_sql(sql)).await.map(drop).map_err(|error| to_enqueue_error(&error))
 }
 
+async fn insert_batch(connection: &mut PgConnection, batch: InsertBatch) -> Result<Vec<Enqueued>, EnqueueError> {
+    match batch {
+        InsertBatch::One(row) => Ok(vec![insert_event(connection, *row).await?]),
+        InsertBatch::Many(events) => {
+            let query = sqlx::query::<Postgres>(ENQUEUE_MANY).persistent(false).bind(events);
+            let returned_rows = query.fetch_all(connection).await.map_err(|error| to_enqueue_error(&error))?;
+            returned_rows.iter().map(decode_enqueued).collect()
+        }
+    }
+}
+
 async fn insert_event(connection: &mut PgConnection, row: OutboxInsert) -> Result<Enqueued, EnqueueError> {
     litepost::contract::check_topic(&row.topic)?;
 
@@ -101,7 +113,10 @@ async fn insert_event(connection: &mut PgConnection, row: OutboxInsert) -> Resul
         .bind(row.expires_at)
         .bind(row.id);
 
-    let returned_row = query.fetch_one(connection).await.map_err(|error| to_enqueue_error(&error))?;
+    decode_enqueued(&query.fetch_one(connection).await.map_err(|error| to_enqueue_error(&error))?)
+}
+
+fn decode_enqueued(returned_row: &PgRow) -> Result<Enqueued, EnqueueError> {
     let id = returned_row.try_get(0).map_err(|error| to_enqueue_error(&error))?;
     let version = returned_row.try_get(1).map_err(|error| to_enqueue_error(&error))?;
     Ok(Enqueued::from_row(id, version))

@@ -1,6 +1,6 @@
-//! The producer's statement, its values and its errors, free of any driver.
+//! The producer's statements, their values and their errors, free of any driver.
 //!
-//! Every Rust adapter runs this one statement, so all of them write the same row and report the same errors.
+//! Every Rust adapter runs these statements, so all of them write the same row and report the same errors.
 
 use litepost::contract::InsertValue;
 use litepost::{EnqueueError, NewEvent};
@@ -8,6 +8,14 @@ use litepost::{EnqueueError, NewEvent};
 /// Takes the fields of [`OutboxInsert`] in order, and returns one row for [`Enqueued::from_row`].
 pub const ENQUEUE: &str = "SELECT event_id, event_version FROM litepost_enqueue($1::text, $2::bytea, $3::boolean, \
     $4::text, $5::text, $6::text, $7::bigint, $8::boolean, $9::text, $10::text, $11::bigint, $12::bigint, $13::text)";
+
+/// Takes the text of [`InsertBatch::Many`], and returns the row of [`ENQUEUE`] for each event, in order.
+pub const ENQUEUE_MANY: &str = "SELECT event_id, event_version FROM jsonb_array_elements($1::text::jsonb) WITH ORDINALITY AS events (v, n), \
+    litepost_enqueue(v->>0, decode(v->>1, 'hex'), (v->>2)::boolean, v->>3, v->>4, v->>5, (v->>6)::bigint, (v->>7)::boolean, \
+    v->>8, v->>9, (v->>10)::bigint, (v->>11)::bigint, v->>12) ORDER BY n";
+
+const BATCH_EVENTS_MAX: usize = 1_000;
+const BATCH_BYTES_MAX: usize = 1 << 20;
 
 /// Cancels scheduled events. Takes [`litepost::Cancellation::columns`], and counts one row if it has cancelled anything.
 pub const CANCEL: &str =
@@ -76,6 +84,72 @@ impl OutboxInsert {
             expires_at: into_integer(expires_at),
             id: into_text(id).unwrap_or_default(),
         }
+    }
+}
+
+/// The events of one statement.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum InsertBatch {
+    /// For [`ENQUEUE`].
+    One(Box<OutboxInsert>),
+    /// For [`ENQUEUE_MANY`]: a JSON array with an array of values for each event, whose payload is in hexadecimal.
+    Many(String),
+}
+
+impl InsertBatch {
+    /// Divides events among few statements, in order.
+    pub fn divide<'a>(events: impl IntoIterator<Item = &'a NewEvent>) -> Vec<Self> {
+        let mut batches = Vec::new();
+        let (mut arrays, mut array_bytes) = (Vec::new(), 0);
+        for row in events.into_iter().map(OutboxInsert::new) {
+            let array = row.to_json_array();
+            if array.is_none() || arrays.len() == BATCH_EVENTS_MAX || array_bytes >= BATCH_BYTES_MAX {
+                batches.extend(Self::many(&std::mem::take(&mut arrays)));
+                array_bytes = 0;
+            }
+
+            match array {
+                Some(array) => {
+                    array_bytes += array.len();
+                    arrays.push(array);
+                }
+                None => batches.push(Self::One(Box::new(row))),
+            }
+        }
+
+        batches.extend(Self::many(&arrays));
+        batches
+    }
+
+    fn many(arrays: &[String]) -> Option<Self> {
+        (!arrays.is_empty()).then(|| Self::Many(format!("[{}]", arrays.join(","))))
+    }
+}
+
+impl OutboxInsert {
+    /// `None` if the payload is large, or if [`ENQUEUE`] reports the event's defect better.
+    fn to_json_array(&self) -> Option<String> {
+        let Self { topic, payload, is_binary, key, kind, headers, version, next_version, dedup_key, source, .. } = self;
+        if payload.len() > BATCH_BYTES_MAX || litepost::contract::check_topic(topic).is_err() {
+            return None;
+        }
+
+        let array = serde_json::json!([
+            topic,
+            hex::encode(payload),
+            is_binary,
+            key,
+            kind,
+            headers,
+            version,
+            next_version,
+            dedup_key,
+            source,
+            self.deliver_after,
+            self.expires_at,
+            self.id,
+        ]);
+        Some(array.to_string()).filter(|text| !text.contains("\\u0000"))
     }
 }
 

@@ -4,8 +4,9 @@
 
 use litepost::{Cancellation, EnqueueError, NewEvent};
 use tokio_postgres::Transaction;
+use tokio_postgres::types::Type;
 
-use crate::contract::{CANCEL, ENQUEUE, Enqueued, OutboxInsert, explain};
+use crate::contract::{CANCEL, ENQUEUE, ENQUEUE_MANY, Enqueued, InsertBatch, OutboxInsert, explain};
 use crate::db::{Param, typed_params};
 
 /// Writes one event in the transaction. It is delivered once the transaction has committed, and not otherwise.
@@ -24,13 +25,26 @@ use crate::db::{Param, typed_params};
 /// # Ok(()) }
 /// ```
 pub async fn enqueue(tx: &Transaction<'_>, event: &NewEvent) -> Result<Enqueued, EnqueueError> {
-    litepost::contract::check_topic(event.topic())?;
+    insert_one(tx, &OutboxInsert::new(event)).await
+}
 
-    let row = OutboxInsert::new(event);
-    let values = insert_params(&row);
+async fn insert_one(tx: &Transaction<'_>, row: &OutboxInsert) -> Result<Enqueued, EnqueueError> {
+    litepost::contract::check_topic(&row.topic)?;
+
+    let values = insert_params(row);
     let values = typed_params(&values);
     let rows = tx.query_typed(ENQUEUE, &values).await.map_err(|error| refusal(&error))?;
-    decode_enqueued(&rows)
+    decode_enqueued(rows.first().ok_or(EnqueueError::NotMigrated)?)
+}
+
+async fn insert_batch(tx: &Transaction<'_>, batch: InsertBatch) -> Result<Vec<Enqueued>, EnqueueError> {
+    match batch {
+        InsertBatch::One(row) => Ok(vec![insert_one(tx, &row).await?]),
+        InsertBatch::Many(events) => {
+            let rows = tx.query_typed(ENQUEUE_MANY, &[(&events, Type::TEXT)]).await.map_err(|error| refusal(&error))?;
+            rows.iter().map(decode_enqueued).collect()
+        }
+    }
 }
 
 /// Writes events in the transaction, all or none: after a refusal, the transaction is as it was before the call.
@@ -41,9 +55,9 @@ pub async fn enqueue_many<'a>(
     tx.batch_execute("SAVEPOINT litepost_events").await.map_err(|error| refusal(&error))?;
 
     let mut enqueued_events = Vec::new();
-    for event in events {
-        match enqueue(tx, event).await {
-            Ok(enqueued) => enqueued_events.push(enqueued),
+    for batch in InsertBatch::divide(events) {
+        match insert_batch(tx, batch).await {
+            Ok(enqueued) => enqueued_events.extend(enqueued),
             Err(error) => {
                 // If this fails too, the connection is lost, which the first error says.
                 let _ = tx.batch_execute("ROLLBACK TO litepost_events; RELEASE litepost_events").await;
@@ -84,8 +98,7 @@ fn insert_params(row: &OutboxInsert) -> [&dyn Param; 13] {
     ]
 }
 
-fn decode_enqueued(rows: &[tokio_postgres::Row]) -> Result<Enqueued, EnqueueError> {
-    let row = rows.first().ok_or(EnqueueError::NotMigrated)?;
+fn decode_enqueued(row: &tokio_postgres::Row) -> Result<Enqueued, EnqueueError> {
     let decode_id_and_version = || Ok(Enqueued::from_row(row.try_get(0)?, row.try_get(1)?));
     decode_id_and_version().map_err(|error: tokio_postgres::Error| refusal(&error))
 }

@@ -6,6 +6,8 @@ handles the error and commits would silently lose the business rows.
 
 from __future__ import annotations
 
+import json
+from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any
 from weakref import WeakValueDictionary
@@ -19,6 +21,14 @@ _ENQUEUE = (
     "SELECT event_id, event_version FROM litepost_enqueue($1::text, $2::bytea, $3::boolean, $4::text, $5::text, "
     "$6::text, $7::bigint, $8::boolean, $9::text, $10::text, $11::bigint, $12::bigint, $13::text)"
 )
+# Takes the same values for many events, as a JSON array of arrays with the payloads in hexadecimal. Every driver can send that.
+_ENQUEUE_MANY = (
+    "SELECT event_id, event_version FROM jsonb_array_elements($1::text::jsonb) WITH ORDINALITY AS events (v, n), "
+    "litepost_enqueue(v->>0, decode(v->>1, 'hex'), (v->>2)::boolean, v->>3, v->>4, v->>5, (v->>6)::bigint, "
+    "(v->>7)::boolean, v->>8, v->>9, (v->>10)::bigint, (v->>11)::bigint, v->>12) ORDER BY n"
+)
+_BATCH_EVENTS_MAX = 1000
+_BATCH_BYTES_MAX = 1 << 20
 # Drivers differ in how they report a row count. RETURNING a constant needs no SELECT privilege.
 _CANCEL = "INSERT INTO litepost_relay_cancel (id, topic, dedup_key) VALUES ($1::text, $2::text, $3::text) RETURNING 1"
 _CANCEL_JOB = "INSERT INTO litepost_relay_job_cancel (id, stop) VALUES ($1::text, $2::boolean) RETURNING 1"
@@ -81,10 +91,27 @@ async def run_in_turn(conn: Any, steps: Steps[T]) -> T:
 
 def _insert(events: list[tuple[Any, ...]]) -> Steps[list[Enqueued]]:
     written: list[Enqueued] = []
-    for values in events:
-        ((id, version),) = yield from query(_ENQUEUE, *values)
-        written.append(Enqueued(None, id, version))
+    for batch in _batches(events):
+        if len(batch) == 1:
+            rows = yield from query(_ENQUEUE, *batch[0])
+        else:
+            arrays = [(topic, payload.hex(), *others) for topic, payload, *others in batch]
+            rows = yield from query(_ENQUEUE_MANY, json.dumps(arrays, ensure_ascii=False))
+        written += [Enqueued(None, id, version) for id, version in rows]
     return written
+
+
+def _batches(events: list[tuple[Any, ...]]) -> Iterator[list[tuple[Any, ...]]]:
+    """Divides the events among statements. One whose payload alone is above the limit gets its own."""
+    batch: list[tuple[Any, ...]] = []
+    payload_bytes = 0
+    for values in events:
+        payload_bytes += len(values[1])
+        if batch and (len(batch) == _BATCH_EVENTS_MAX or payload_bytes > _BATCH_BYTES_MAX):
+            yield batch
+            batch, payload_bytes = [], len(values[1])
+        batch.append(values)
+    yield batch
 
 
 def _values(row: Row) -> tuple[Any, ...]:
