@@ -7,7 +7,7 @@ const { readRecords, recordHandled, recordPendingHook } = require("./deliver-rec
 const { checkResult, describe, finishWork, outcomeOf } = require("./handler-result.js");
 const { DEAD_TOPIC, hasTrackHeader, withCall } = require("./job-tracking.js");
 const { IS_JOBS, hookedJobs, servingHandler } = require("./jobs.js");
-const { readStoredEvents } = require("./testing.js");
+const { readChangeMark, readStoredEvents } = require("./testing.js");
 const { checkOptions, text } = require("./values.js");
 
 /** @typedef {import("../testing.js").StoredEvent} StoredEvent */
@@ -157,9 +157,10 @@ async function deliver(db, handler, options = {}) {
   let events = await read();
   for (let rounds = events.length + ROUNDS_MAX; events.length > 0; events = await read()) {
     if (rounds-- === 0) throw new RangeError("the handler keeps enqueuing events; pass a topic, or an earlier `now`");
-    for (const [at, event] of events.entries()) {
+    const mark = await readChangeMark(db);
+    for (const event of events) {
       // An earlier call may have cancelled a scheduled event, or enqueued one that precedes it.
-      if (at > 0 && Number(event.deliverAfter ?? 0) > Date.now()) break;
+      if (Number(event.deliverAfter ?? 0) > Date.now() && (await readChangeMark(db)) !== mark) break;
       if (await deliverEvent(db, serve, event)) delivered.push(event);
     }
   }

@@ -58,13 +58,18 @@ function storedEvent(row) {
   };
 }
 
+/** @returns {import("./drivers.js").Steps<boolean>} */
+function* hasCancelledTable() {
+  const sql = "SELECT 1 FROM main.sqlite_master WHERE name = 'litepost_relay_cancelled'";
+  return (yield { sql, args: [] }).length > 0;
+}
+
 /**
  * @param {string | null} topic
  * @returns {import("./drivers.js").Steps<Row[]>}
  */
 function* sqliteRows(topic) {
-  const marks = yield { sql: "SELECT 1 FROM main.sqlite_master WHERE name = 'litepost_relay_cancelled'", args: [] };
-  const cancelled = marks.length > 0 ? "seq IN (SELECT seq FROM main.litepost_relay_cancelled)" : "0";
+  const cancelled = (yield* hasCancelledTable()) ? "seq IN (SELECT seq FROM main.litepost_relay_cancelled)" : "0";
   return yield {
     sql: `SELECT seq, id, topic, key, type, payload, headers, CAST(version AS TEXT) AS version, dedup_key, source,
       created_at, deliver_after, expires_at, ${cancelled} AS cancelled
@@ -119,6 +124,26 @@ function readStoredEvents(db) {
 }
 
 /**
+ * A value that changes when an event is enqueued, or a scheduled one is cancelled.
+ * @param {unknown} db
+ * @returns {string | Promise<string>}
+ */
+function readChangeMark(db) {
+  /** @returns {import("./drivers.js").Steps<string>} */
+  function* steps() {
+    const [prefix, position] = [tablePrefix(db), isPostgres(db) ? "arrival" : "seq"];
+    const canCancel = isPostgres(db) || (yield* hasCancelledTable());
+    const cancelled = canCancel ? `(SELECT count(*) FROM ${prefix}litepost_relay_cancelled)` : "0";
+    const [row] = yield {
+      sql: `SELECT max(${position}) AS newest, ${cancelled} AS cancelled FROM ${prefix}litepost_outbox`,
+      args: [],
+    };
+    return `${row.newest} ${row.cancelled}`;
+  }
+  return runOnEitherStore(db, steps());
+}
+
+/**
  * @param {unknown} db
  * @param {{ topic?: string }} [filter]
  * @returns {StoredEvent[] | Promise<StoredEvent[]>}
@@ -167,4 +192,4 @@ function reset(db) {
   return run(db, steps());
 }
 
-module.exports = { readEvents, readStoredEvents, reset };
+module.exports = { readChangeMark, readEvents, readStoredEvents, reset };

@@ -57,6 +57,15 @@ def unhandled(database: Source, rows: list[Row]) -> list[Row]:
     return [row for row in rows if row["seq"] not in done]
 
 
+@accept_async_engine
+def change_mark(database: Source) -> tuple[object, int]:
+    """Changes when an event is enqueued, or a scheduled one is cancelled."""
+    if is_postgres(database):
+        newest = apply(database, query("SELECT max(arrival) FROM litepost_outbox"))
+        return newest[0][0], len(apply(database, _cancelled_in_postgres()))
+    return select(database, "SELECT max(seq) FROM main.litepost_outbox")[0][0], len(cancelled(database, []))
+
+
 def cancelled(database: Source, rows: list[Row]) -> set[int]:
     """The positions of the cancelled events among ``rows``, and perhaps of others."""
     if is_postgres(database):

@@ -142,9 +142,10 @@ def deliver(
         for _ in range(len(rows) + _ROUNDS_MAX):
             if not rows:
                 return delivered
+            mark = _delivery.change_mark(database)
             for row in rows:
                 # An earlier call may have cancelled a scheduled event, or enqueued one that precedes it.
-                if row is not rows[0] and to_millis(row["deliver_after"]) > time.time() * 1000:
+                if to_millis(row["deliver_after"]) > time.time() * 1000 and _delivery.change_mark(database) != mark:
                     break
                 if relay.deliver(row):
                     delivered.append(_stored(row))
