@@ -280,7 +280,7 @@ impl Pipeline {
             // Otherwise a power cut brings the line back, with its later events that were delivered in order since. A single event
             // has none, and a sync after each call would delay the other workers.
             if self.workers.is_none() || line.kind != OrderingGroupKind::Event {
-                self.unsaved.require_durable();
+                self.require_sync(line.hash(), now);
             }
         }
     }

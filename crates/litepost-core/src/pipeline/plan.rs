@@ -133,7 +133,7 @@ impl Pipeline {
         if self.saving.is_some() || self.unsaved.is_empty() {
             return None;
         }
-        let due = self.unsaved.durable()
+        let due = self.is_sync_urgent()
             || self.phase == PipelinePhase::Stopping
             || self.save_time().is_some_and(|at| at <= now.mono);
         if !due {
@@ -141,37 +141,38 @@ impl Pipeline {
         }
         self.next_id += 1;
         let id = SettlementId(self.next_id);
-        let mut settlement = self.unsaved.take();
+        let (mut settlement, sync_wait) = self.unsaved.take();
         settlement.id = Some(id);
         self.saved_at = now.mono;
         settlement.acked = self.acked;
         settlement.acked_above = self.acked_above.clone();
         let scheduled = settlement.blocked.iter().filter(|(_, row)| row.state == BlockedState::Scheduled);
         let scheduled = scheduled.map(|(_, row)| row.first).collect();
-        self.saving = Some(InFlightSettlement { id, durable: settlement.durable, scheduled });
+        self.saving = Some(InFlightSettlement { id, sync_wait, scheduled });
         Some(PipelineAction::Settle(settlement))
     }
 
     fn save_time(&self) -> Option<Millis> {
         let since = self.unsaved.since()?;
         let mut latest = since.plus(self.config.save_after_ms);
+        if let Some(sync_time) = self.unsaved.sync_wait().latest_start() {
+            latest = latest.min(sync_time);
+        }
         if self.unsaved.events() >= self.config.save_after_events {
             latest = latest.min(self.saved_at.plus(self.config.save_pause_ms));
         }
         Some(if self.quiet() { latest.min(self.last_activity.plus(self.config.save_idle_ms)) } else { latest })
     }
 
-    /// Whether events may be sent: not while a decision that they could pass is not on disk. Otherwise a crash would
+    /// Whether any event may be sent: not while a decision that it could pass is not on disk. Otherwise a crash would
     /// undo the decision, and later events would have overtaken the event that it was about.
     fn may_deliver(&self) -> bool {
-        let waits_for_save = self.has_unsaved_decision() || (self.saving.is_some() && self.runs_ahead());
-        !self.suspended && !waits_for_save
+        !self.has_unsaved_decision() && self.may_call()
     }
 
-    /// Whether a decision to block, dead-letter or release is not on disk yet.
-    #[must_use]
-    pub fn has_unsaved_decision(&self) -> bool {
-        self.unsaved.durable() || self.saving.as_ref().is_some_and(|saving| saving.durable)
+    /// Whether events that no unsaved decision concerns may be sent.
+    pub(super) fn may_call(&self) -> bool {
+        !(self.suspended || self.saving.is_some() && self.runs_ahead())
     }
 
     /// Whether too many events would be sent again after a crash. They pile up while another connection holds the write lock.
@@ -188,8 +189,12 @@ impl Pipeline {
                 continue;
             }
             self.settle_untried(slot, now);
-            if self.doubt.asking || !self.may_deliver() {
+            if self.doubt.asking {
                 return None;
+            }
+            if !self.may_deliver() {
+                let (order, event) = (mode == SendMode::Normal).then(|| self.take_unaffected_event(now))??;
+                return Some(self.send(slot, order, vec![event], mode, now));
             }
             let Some(order) = self.slots[slot].next_order().map(|order| self.older_queue(slot, order)) else {
                 continue;

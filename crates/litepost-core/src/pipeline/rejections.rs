@@ -79,7 +79,7 @@ impl Pipeline {
             });
         }
         self.save_line(line, now.mono);
-        self.unsaved.require_durable();
+        self.require_sync(line.hash(), now);
     }
 
     /// A rejection of an event whose line was blocked before.

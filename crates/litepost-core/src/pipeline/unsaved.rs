@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
+use super::syncs::SyncWait;
 use super::types::{BlockedGroup, DeadLetter, DeliveryCounters, Settlement};
 use crate::{Millis, OrderingGroup};
 
@@ -18,7 +19,7 @@ pub(super) struct UnsavedProgress {
     last: Option<(Arc<str>, i64)>,
     lines: BTreeMap<OrderingGroup, Option<BlockedGroup>>,
     dead: Vec<DeadLetter>,
-    durable: bool,
+    sync_wait: SyncWait,
     since: Option<Millis>,
     events: i64,
     /// The total weight of the delivered events, in bytes.
@@ -30,9 +31,13 @@ impl UnsavedProgress {
         self.since.is_none()
     }
 
-    /// Whether the next delivery has to wait until this is on disk.
-    pub(super) fn durable(&self) -> bool {
-        self.durable
+    /// What has to wait until this is on disk.
+    pub(super) fn sync_wait(&self) -> &SyncWait {
+        &self.sync_wait
+    }
+
+    pub(super) fn sync_wait_mut(&mut self) -> &mut SyncWait {
+        &mut self.sync_wait
     }
 
     pub(super) fn since(&self) -> Option<Millis> {
@@ -60,7 +65,7 @@ impl UnsavedProgress {
 
     /// The number of dead letters and line rows to write, if the settlement is due at once; otherwise 0.
     pub(super) fn urgent_rows(&self) -> usize {
-        if self.durable { self.dead.len() + self.lines.len() } else { 0 }
+        if self.sync_wait.is_needed() { self.dead.len() + self.lines.len() } else { 0 }
     }
 
     /// Whether the line's stored row is about to change.
@@ -104,17 +109,16 @@ impl UnsavedProgress {
 
     pub(super) fn add_dead_letter(&mut self, letter: DeadLetter, now: Millis) {
         self.dead.push(letter);
-        self.durable = true;
         self.touch(now);
     }
 
     /// A watermark must not pass what was just recorded before it is on disk.
     pub(super) fn require_durable(&mut self) {
-        self.durable = true;
+        self.sync_wait.hold_lane();
     }
 
-    /// Takes everything out; the caller adds cursor and id.
-    pub(super) fn take(&mut self) -> Settlement {
+    /// Takes everything out, with what waits for it; the caller adds cursor and id.
+    pub(super) fn take(&mut self) -> (Settlement, SyncWait) {
         let mut taken = std::mem::take(self);
         if let Some((topic, count)) = taken.last {
             *taken.delivered.entry(topic).or_default() += count;
@@ -124,7 +128,7 @@ impl UnsavedProgress {
             before_start: taken.before_start,
             delivered: taken.delivered.into_iter().collect(),
             dead: taken.dead,
-            durable: taken.durable,
+            durable: taken.sync_wait.is_needed(),
             ..Settlement::default()
         };
         for (line, row) in taken.lines {
@@ -133,6 +137,6 @@ impl UnsavedProgress {
                 None => settlement.released.push(line),
             }
         }
-        settlement
+        (settlement, taken.sync_wait)
     }
 }
