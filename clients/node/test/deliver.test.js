@@ -104,3 +104,12 @@ test("deliver throws a returned error of ours, and ignores other results", async
     assert.deepEqual(await app.run({}, () => result), ["b"]);
   }
 });
+
+test("deliver reads the events twice, however many are delayed", async (t) => {
+  const app = await shop(t, drivers[0]);
+  for (let number = 0; number < 20; number += 1) await app.add("t", "a", { deliverAfter: Date.now() + HOUR + number });
+  const statements = t.mock.method(Object.getPrototypeOf(app.db.prepare("SELECT 1")), "all");
+
+  assert.equal((await app.run({ now: new Date(Date.now() + 2 * HOUR) })).length, 20);
+  assert.equal(statements.mock.calls.filter((call) => call.result[0]?.payload !== undefined).length, 2);
+});

@@ -69,6 +69,18 @@ def test_each_due_event_runs_once_with_those_that_the_handler_enqueues(tx):
     check_due_events_run_once(tx)
 
 
+def test_delayed_events_do_not_make_it_read_the_outbox_again(tx):
+    def count_reads(event_count):
+        for number in range(event_count):
+            litepost.enqueue(tx, "t", "a", deliver_after=in_hours(1 + number))
+        statements = []
+        tx.set_trace_callback(statements.append)
+        assert len(run(tx, now=in_hours(100))) == event_count
+        return sum("payload" in statement for statement in statements)
+
+    assert 0 < count_reads(1) == count_reads(20)
+
+
 def test_a_rollback_forgets_what_was_delivered(conn):
     for _ in range(2):
         conn.execute("BEGIN")

@@ -173,6 +173,24 @@ def test_the_test_helpers_see_the_cancellation_of_an_event_whose_time_is_in_seco
 
 
 @pytest.mark.parametrize("driver", DRIVERS)
+def test_many_events_are_written_in_order_or_not_at_all(driver, url):
+    """They need several batches, by their number and by their size."""
+    sent = [f"{number}{' ' * 400_000 * (number < 4)}" for number in range(2_100)]
+    events = [Event("t", text, key=7, version="next", dedup_key=str(n % 2_090)) for n, text in enumerate(sent)]
+
+    async def work(tx):
+        with pytest.raises(litepost.DuplicateVersion):
+            await tx.call("enqueue_many", [*events, Event("t", "stale", key=7, version=1)])
+        return await tx.call("enqueue_many", events)
+
+    results = in_transaction(driver, url, work)
+    assert [result.version for result in results] == [*range(1, 2_091), *[None] * 10]
+    assert [(event.id, event.payload) for event in testing.events(url)] == [
+        (result.id, text) for result, text in zip(results[:2_090], sent, strict=False)
+    ]
+
+
+@pytest.mark.parametrize("driver", DRIVERS)
 def test_a_refusal_is_typed_and_keeps_the_transaction(driver, url):
     litepost.set_max_pending(url, 3)
 

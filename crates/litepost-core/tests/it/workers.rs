@@ -2,7 +2,7 @@
 
 use litepost_core::pipeline::{BlockedState, Delivery, LaneHealth, LaneState};
 use litepost_core::{
-    OrderingGroup, OrderingGroupKind, Outcome, PipelineConfig, Rejection, Seq, Unavailable, UnavailableKind,
+    OrderingGroup, OrderingGroupKind, Outcome, PipelineConfig, Rejection, RetryHint, Seq, Unavailable, UnavailableKind,
 };
 use proptest::prelude::*;
 
@@ -215,4 +215,18 @@ fn switching_to_keyed_frees_a_blocked_topic_and_keeps_the_attempts() {
     after.pass(10_000);
     let retry = after.next().unwrap();
     assert_eq!(after.pipeline.attempt_of(&retry), 2);
+}
+
+#[test]
+fn only_the_key_of_a_dead_letter_waits_for_its_sync() {
+    let mut lane = with_workers(1, PipelineConfig::default(), "t/a t/a t/b t/c");
+    let permanent = Rejection { retry: RetryHint::Never, ..Rejection::new("x", "no") };
+    let first = lane.next();
+    lane.answer(first, vec![Outcome::Rejected(permanent)]);
+
+    for (seq, has_synced) in [(3, false), (4, false), (2, true)] {
+        let (delivery, seqs) = lane.next_seqs();
+        assert_eq!((seqs, lane.settled.iter().any(|settlement| settlement.durable)), (vec![seq], has_synced));
+        lane.answer(delivery, vec![Outcome::Delivered]);
+    }
 }

@@ -31,6 +31,8 @@ const INTERESTING: &[&str] = &[
     "asked again",
     "set aside",
     "moved out of the window",
+    "sent beside an unsynced decision",
+    "power cut beside an unsynced decision",
 ];
 
 impl Marks {

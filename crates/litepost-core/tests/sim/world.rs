@@ -164,6 +164,9 @@ impl World {
             }
             1 => {
                 self.marks.hit("power cut");
+                if self.relay.pipeline.has_unsaved_decision() && self.dispatch.workers.is_some() {
+                    self.marks.hit("power cut beside an unsynced decision");
+                }
                 let left = usize::try_from(self.chance.below(self.commits.len() as u64)).unwrap_or(0);
                 if left + 1 < self.commits.len() {
                     self.marks.hit("power cut lost a settlement");
@@ -251,6 +254,9 @@ impl World {
             PipelineAction::Fetch { seqs } => self.relay.fetching = Some(seqs),
             PipelineAction::Deliver(delivery) => {
                 self.check_delivery(&delivery)?;
+                if self.relay.pipeline.has_unsaved_decision() {
+                    self.marks.hit("sent beside an unsynced decision");
+                }
                 self.relay.deliveries.push(delivery);
             }
             PipelineAction::Settle(settlement) => self.relay.settling = Some(settlement),

@@ -44,3 +44,23 @@ async fn events_are_written_in_the_callers_transaction_behind_a_pooler() {
     assert_eq!(enqueue(&tx, &event).await, Err(EnqueueError::NotMigrated));
     assert_eq!(enqueue(&tx, &event).await, Err(EnqueueError::NoTransaction));
 }
+
+#[tokio::test]
+async fn events_of_several_batches_are_written_in_order_or_not_at_all() {
+    let outbox = Outbox::start_pooled();
+    let mut client = client(&outbox.server.url()).await;
+    let event = |number: i64| {
+        NewEvent::new("orders", number.to_string()).key("k").next_version().dedup_key((number % 2_090).to_string())
+    };
+    let many: Vec<_> = (0..2_100).map(event).collect();
+    let stale = NewEvent::new("orders", "stale").key("k").version(1);
+
+    let tx = client.transaction().await.unwrap();
+    assert_eq!(enqueue_many(&tx, many.iter().chain([&stale])).await, Err(EnqueueError::DuplicateVersion));
+    let versions: Vec<_> = enqueue_many(&tx, &many).await.unwrap().iter().map(Enqueued::version).collect();
+    tx.commit().await.unwrap();
+
+    assert_eq!(versions, (1..=2_090).map(Some).chain([None; 10]).collect::<Vec<_>>());
+    let rows = client.query("SELECT payload FROM litepost_outbox ORDER BY arrival", &[]).await.unwrap();
+    assert!(rows.iter().map(|row| row.get::<_, String>(0)).eq((0..2_090).map(|number| number.to_string())));
+}
