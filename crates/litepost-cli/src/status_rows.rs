@@ -522,7 +522,12 @@ pub(crate) fn find_holds(rows: &mut [StatusRow], scope: &HintScope) -> Result<()
         for outbox in row.outboxes.iter().filter(|outbox| !outbox.lanes.is_empty()) {
             if outbox.status.problem("rejected").is_some() && row.blocked_topic.is_none() {
                 let oldest = store::read(&outbox.location, |state| {
-                    browse::waiting(state, WaitReason::Blocked, Some(&name), &WaitingListPosition::default(), 100)
+                    browse::waiting(
+                        state,
+                        browse::WaitingList::new(WaitReason::Blocked, Some(&name)),
+                        &WaitingListPosition::default(),
+                        100,
+                    )
                 })?;
                 let is_topic = |key: &WaitingEvent| {
                     let is_rejected = key.error_code.as_deref() != Some(OperatorDecisions::WAITING_FOR_TABLE);

@@ -36,8 +36,6 @@ const CHUNK_EVENTS_MAX: usize = 2_048;
 /// The most chunks in the cache. Single-event chunks could otherwise be very many, and small, long-lived allocations fragment the
 /// heap. A lane that lags further reads their events from the outbox, in one query.
 const CACHE_CHUNKS_MAX: usize = 32;
-/// A single fetch returns no more than this; the pipeline asks again for the rest.
-const FETCH_BYTES_MAX: usize = 8 << 20;
 /// While no lane waits at the end of the log, handover requests are polled at this interval, and not at each commit.
 const WISHES_EVERY: Duration = Duration::from_millis(250);
 
@@ -409,19 +407,10 @@ impl ReaderWorker {
     }
 
     fn fetch(&mut self, seqs: &[Seq]) -> Result<Vec<EventRef>, OutboxError> {
-        let mut found = Vec::with_capacity(seqs.len());
-        let mut bytes = 0;
-        for &seq in seqs {
-            let mut row = self.log.fetch(&[seq])?;
-            bytes += row.iter().map(|event| event.weight()).sum::<usize>();
-            if row.is_empty() {
-                break;
-            }
-            found.append(&mut row);
-            if bytes >= FETCH_BYTES_MAX {
-                break;
-            }
-        }
+        let mut found = self.log.fetch(seqs)?;
+        // The events before a missing one are delivered first.
+        found.truncate(found.iter().zip(seqs).take_while(|(event, seq)| event.seq == **seq).count());
+
         self.log.recognise().map_err(|error| self.handle_read_error(error))?;
         if self.durable_reads
             && let Some(last) = found.iter().map(|event| event.seq).max()

@@ -13,7 +13,7 @@ use crate::snapshot::PostgresSnapshot;
 const DOING: &str = "checking for cancelled events";
 
 /// The cancelled events, with the columns `seq` and `cancelled_at`.
-const CANCELLED: &str = "litepost_relay_cancelled JOIN litepost_relay_scheduled c USING (arrival)";
+pub(crate) const CANCELLED: &str = "litepost_relay_cancelled JOIN litepost_relay_scheduled c USING (arrival)";
 
 /// A condition that the outer query's `seq_expression` is not that of a cancelled event.
 pub(crate) fn not_cancelled_sql(seq_expression: &str) -> String {

@@ -35,9 +35,9 @@ pub(crate) use self::aside::restore_pruned_event;
 pub(crate) use self::events::{each_envelope, envelope, visit_hashes};
 pub(crate) use self::lease::{DATABASE_IS_NOT_A_COPY, StoredLeases, decode_leases, leases_sql, read_handover_requests};
 pub(crate) use self::load::{
-    count_blocked, load_lane, read_assignment, read_decisions, read_former_assignments, read_scheduled,
+    count_blocked, load_lane, load_until, read_assignment, read_decisions, read_former_assignments, read_scheduled,
 };
-pub(crate) use self::settle::upsert_blocked_group;
+pub(crate) use self::settle::{blocked_row_sql, upsert_blocked_group};
 use crate::PostgresStore;
 use crate::charset::Charset;
 use crate::db::{ConnectionPurpose, Db, RowColumns as _};
@@ -159,7 +159,7 @@ impl LaneWrite for PostgresLaneWriter {
 
     fn load_until(&self, destination: &str, lane: u32, horizon: Option<Millis>) -> Result<LoadedLane, StoreError> {
         let _snapshot = self.db.begin_read_only("loading a lane")?;
-        load::load_until(&self.db, destination, lane, horizon)
+        load_until(&self.db, destination, lane, horizon)
     }
 
     fn claim_scheduled(&mut self, destination: &str, seqs: &[Seq]) -> Result<Option<Vec<Seq>>, StoreError> {

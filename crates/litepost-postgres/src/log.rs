@@ -44,12 +44,14 @@ macro_rules! range_sql {
 
 pub(crate) use range_sql;
 
+/// The rows at the positions `$1`, ending with the one that brings their size to `$2`.
 const FETCH_SQL: &str = concat!(
     "SELECT ",
     columns!(),
-    " FROM litepost_log WHERE seq = ANY ($1) UNION ALL SELECT ",
-    columns!(),
-    " FROM litepost_aside WHERE seq = ANY ($1) ORDER BY seq"
+    " FROM (SELECT *, sum(weight) OVER (ORDER BY seq ROWS UNBOUNDED PRECEDING) AS total FROM \
+     (SELECT *, octet_length(payload) + coalesce(octet_length(headers), 0) AS weight FROM \
+      (SELECT * FROM litepost_log WHERE seq = ANY ($1) UNION ALL SELECT * FROM litepost_aside WHERE seq = ANY ($1)) stored \
+     ) weighed) running WHERE total - weight < $2 ORDER BY seq"
 );
 
 pub(crate) fn open(store: &PostgresStore) -> Result<Box<dyn LogRead>, StoreError> {
@@ -285,7 +287,9 @@ impl LogRead for PostgresLogReader {
 
 /// The events at these positions, ascending, from the log or set aside. Those that are gone are left out.
 pub(crate) fn fetch_events(db: &Db, seqs: &[Seq]) -> Result<Arc<LogChunk>, StoreError> {
-    let mut rows = db.query(DOING, FETCH_SQL, &[&seqs.iter().map(|seq| seq.0).collect::<Vec<_>>()])?;
+    let positions: Vec<i64> = seqs.iter().map(|seq| seq.0).collect();
+    let bytes_max = i64::try_from(litepost_store::FETCH_BYTES_MAX).unwrap_or(i64::MAX);
+    let mut rows = db.query(DOING, FETCH_SQL, &[&positions, &bytes_max])?;
     rows.dedup_by_key(|row| row.column::<i64>(0).ok());
     decode_chunk(&rows)
 }

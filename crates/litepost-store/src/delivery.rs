@@ -23,6 +23,9 @@ use crate::routing::{
 };
 use crate::{StoreError, StoredState, left_out, lineage, loss, out_of_order, retention, routing};
 
+/// See [`LogRead::fetch`]. The pipeline asks again for the rest.
+pub const FETCH_BYTES_MAX: usize = 8 << 20;
+
 /// The result of [`LaneWrite::load_until`].
 #[derive(Debug)]
 pub struct LoadedLane {
@@ -53,7 +56,8 @@ pub trait LogRead: Send {
         max_bytes: usize,
     ) -> Result<Arc<LogChunk>, StoreError>;
 
-    /// Reads single events, leaving out those that are gone.
+    /// Reads single events in ascending order, leaving out those that are gone. Ends with the one that brings their size to
+    /// [`FETCH_BYTES_MAX`].
     fn fetch(&mut self, seqs: &[Seq]) -> Result<Vec<EventRef>, StoreError>;
 
     /// The first `limit` positions after `after` of stored events that are cancelled, in order.

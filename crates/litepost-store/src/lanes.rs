@@ -97,6 +97,17 @@ pub struct HandoverRequest {
     pub patience_ms: i64,
 }
 
+impl HandoverRequest {
+    /// The `patience_ms` of a notice.
+    pub(crate) const NOTICE_PATIENCE_MS: i64 = 0;
+
+    /// Whether nobody waits for the lane, and its holder is only told to read the destination's pauses again.
+    #[must_use]
+    pub const fn is_notice(&self) -> bool {
+        self.patience_ms == Self::NOTICE_PATIENCE_MS
+    }
+}
+
 /// A lane that was granted.
 #[derive(Clone, Debug)]
 pub struct Lease {

@@ -59,7 +59,7 @@ mod value;
 pub mod verify;
 
 pub use cancellation::Cancellation;
-pub use delivery::{LaneWrite, LoadedLane, LogRead};
+pub use delivery::{FETCH_BYTES_MAX, LaneWrite, LoadedLane, LogRead};
 pub use error::StoreError;
 pub use snapshot::{Snapshot, StoreReader};
 pub use state::StoredState;

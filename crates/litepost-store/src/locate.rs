@@ -5,6 +5,7 @@ mod find;
 use litepost_core::{Event, HintScope, Millis, Ordering, OrderingGroup, OrderingGroupKind, Seq};
 use serde::Serialize;
 
+use crate::admin::KeyFilter;
 use crate::dead::DeadSummary;
 use crate::jobs::{self, JobStatus};
 use crate::lanes::DestinationFilter;
@@ -400,7 +401,7 @@ fn state_in_lane(
     let possible_lanes =
         (0..assignment.lanes).filter(|lane| event.is_none_or(|event| assignment.lane_of(event) == *lane));
     for lane in possible_lanes {
-        let (lane_state, cursor_row) = snapshot.load(destination, lane)?;
+        let (mut lane_state, cursor_row) = snapshot.load_unscheduled(destination, lane)?;
         // The lane has passed every position up to its cursor (`acked`), and some later ones (`acked_above`).
         let is_pending = seq > lane_state.acked && !lane_state.acked_above.contains(seq);
         if is_pending {
@@ -408,6 +409,11 @@ fn state_in_lane(
             let earlier_positions = seq.0 - lane_state.acked.0 - 1;
             return Ok(apply_filter(DeliveryState::Pending { before_it: earlier_positions, error }));
         }
+
+        let own_group = OrderingGroup::event(seq);
+        let own_row =
+            snapshot.keys(&KeyFilter::of(destination).in_lane(lane).in_line(&own_group), /* limit */ 1)?;
+        lane_state.blocked.extend(own_row.into_iter().map(|group| (group.line, group.row)));
 
         // Search from the back, because an event's own row takes precedence over that of its key or topic.
         let blocking_group = lane_state

@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use decode::{ChunkDecoder, columns};
 use litepost_core::{EventRef, LogChunk, Seq};
+use litepost_store::FETCH_BYTES_MAX;
 use litepost_store::meta;
 use rusqlite::{Connection, OptionalExtension as _};
 use scan::LogScanner;
@@ -264,15 +265,22 @@ impl LogReader {
     }
 }
 
-/// Those of these rows that are there.
+/// Those of these rows that are there, up to [`FETCH_BYTES_MAX`].
 fn read_each(connection: &Connection, seqs: &[Seq]) -> Result<Arc<LogChunk>, StoreError> {
     let mut decoder = ChunkDecoder::default();
     let sql = format!("SELECT {} FROM {ALL_EVENTS} WHERE seq = ?1", columns!());
     let mut statement = connection.prepare_cached(&sql).doing(DOING)?;
+    let (column_count, mut bytes) = (statement.column_count(), 0);
     for seq in seqs {
+        if bytes >= FETCH_BYTES_MAX {
+            break;
+        }
         if let Some(row) = statement.query([seq.0]).doing(DOING)?.next().doing(DOING)? {
             // It has all of the decoder's columns, so none is out of range.
             decoder.push(*seq, |column| row.get_ref_unwrap(column));
+            bytes += (0..column_count)
+                .map(|column| row.get_ref_unwrap(column).as_bytes().map_or(0, <[u8]>::len))
+                .sum::<usize>();
         }
     }
     Ok(decoder.finish())

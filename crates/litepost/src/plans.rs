@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use litepost_core::pipeline::{BlockedGroup, BlockedState, DeadLetter, DeliveryCounters, Settlement};
 use litepost_core::{DeadReason, HeaderFilter, Millis, OrderingGroup, OrderingGroupKind, Seq, TopicFilter};
 use litepost_store::LaneWrite as _;
-use litepost_store::browse::WaitReason;
+use litepost_store::browse::{WaitReason, WaitingList};
 use litepost_store::dead::DeadFilter;
 use litepost_store::lanes::{DestinationFilter, LeaseClaim, LeaseResponse, RetentionPolicy, StartPosition};
 use litepost_store::operations::{AuditAttribution, OperationScope, Operator, RewindTo};
@@ -253,10 +253,10 @@ fn list_filters_use_an_index() {
     let by_id = DeadFilter { ids: vec![7], destination: Some(D.into()), ..DeadFilter::default() };
     let plans = [
         plan(&|| assert_eq!(snapshot.dead_letters(&by_id).unwrap(), [])),
-        plan(&|| assert_eq!(snapshot.count_blocked(WaitReason::Blocked, Some(D)).unwrap(), 0)),
+        plan(&|| assert_eq!(snapshot.count_blocked(WaitingList::new(WaitReason::Blocked, Some(D))).unwrap(), 0)),
         plan(&|| assert_eq!(snapshot.count_unrouted(Some("orders")).unwrap(), 0)),
     ];
-    for (plan, search) in plans.iter().zip(["(rowid=?)", "(destination=?)", "(topic=?)"]) {
+    for (plan, search) in plans.iter().zip(["(rowid=?)", "(destination=? AND lane=? AND state=?)", "(topic=?)"]) {
         assert!(plan.ends_with(search), "{plan}");
     }
 }

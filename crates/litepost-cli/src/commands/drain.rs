@@ -273,7 +273,7 @@ fn nobody_delivers(
     let name = harmless(destination);
     for (location, backlog) in files.iter().filter(|(_, backlog)| !backlog.is_done()) {
         let (pauses, (_, row)) =
-            store::read(location, |snapshot| Ok((snapshot.pauses()?, snapshot.load(destination, 0)?)))?;
+            store::read(location, |snapshot| Ok((snapshot.pauses()?, snapshot.load_unscheduled(destination, 0)?)))?;
         let prefix = output::outbox_prefix(location, files.len() > 1);
 
         if pauses.iter().any(|pause| pause.destination == destination && pause.kind == "destination") {

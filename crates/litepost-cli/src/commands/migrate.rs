@@ -92,6 +92,9 @@ struct MigrateOutput {
     /// The tables of which a snapshot was requested.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     snapshots: Vec<String>,
+    /// False saves opening the outbox again.
+    #[serde(skip)]
+    may_be_copy: bool,
 }
 
 /// Migrates everything that was named; what cannot be is told, and the others are migrated all the same.
@@ -112,6 +115,7 @@ pub(crate) fn run(command: &MigrateCommand, scope: &mut HintScope) -> Result<(),
         failed = true;
     }
     let outboxes = place.outboxes();
+    let policies: HashMap<_, _> = outboxes.iter().rev().map(|outbox| (&outbox.location, outbox.policy)).collect();
     let byte_limits = if let Some(config) = place.config() { config.byte_limits() } else { Vec::new() };
     let declared = if let Some(config) = place.config() { config.changes() } else { HashMap::new() };
     let is_database = place.config().is_none();
@@ -124,7 +128,7 @@ pub(crate) fn run(command: &MigrateCommand, scope: &mut HintScope) -> Result<(),
         ));
     }
     for location in place.files() {
-        let policy = outboxes.iter().find(|outbox| outbox.location == location).map(|outbox| outbox.policy);
+        let policy = policies.get(&location).copied();
         // A configuration without the key leaves the limit of the file as it is.
         let configured = policy.filter(|policy| policy.max_pending.is_some() || policy.unlimited);
         let limit = command.max_pending.or(configured.map(|policy| PendingLimit(policy.max_pending)));
@@ -134,9 +138,11 @@ pub(crate) fn run(command: &MigrateCommand, scope: &mut HintScope) -> Result<(),
         let result = one(command, &location, limit, &bytes, declaration, is_database, scope);
         match result.map_err(|failure| failure.about(&location)) {
             Ok(done) => {
-                crate::copies::warn_if_copy(&location, || {
-                    crate::places::on_copy_of(&location, command.place.config.as_deref())
-                });
+                if done.may_be_copy {
+                    crate::copies::warn_if_copy(&location, || {
+                        crate::places::on_copy_of(&location, command.place.config.as_deref())
+                    });
+                }
                 all.push(done);
             }
             Err(failure) if place.database().is_some() => return Err(failure),
@@ -198,7 +204,7 @@ fn one(
             .map_err(|error| CommandError::user(error.to_string(), error.hint()))?;
     }
     // The disk may fill before a relay first runs. The migration has succeeded without a reserve too.
-    let _ = LaneStore::open(path).and_then(|mut store| store.keep_reserve());
+    let _ = LaneStore::keep_reserve_of(path);
     Ok(MigrateOutput { changes, snapshots, ..done })
 }
 
@@ -297,5 +303,7 @@ fn migrate(path: &Path, create: bool, limit: Option<PendingLimit>, views: bool) 
         repair,
         changes: CaptureReport::default(),
         snapshots: Vec::new(),
+        may_be_copy: litepost::SqliteStore::read_through(&connection, |snapshot| Ok(snapshot.is_copy()))
+            .unwrap_or(true),
     })
 }

@@ -82,8 +82,18 @@ impl ReaderHandle {
 
     /// Waits until the lane has a handover request or, without `is_requested`, until it has none.
     pub(crate) async fn wait_until_requested(&self, destination: &str, lane: u32, is_requested: bool) {
+        self.wait_for_request(destination, lane, |request| request.is_some() == is_requested).await;
+    }
+
+    /// Waits until `is_awaited` accepts the lane's handover request, or its absence.
+    pub(crate) async fn wait_for_request(
+        &self,
+        destination: &str,
+        lane: u32,
+        is_awaited: impl Fn(Option<&HandoverRequest>) -> bool,
+    ) {
         let mut requests = self.wishes.clone();
-        if requests.wait_for(|all| find_request(all, destination, lane).is_some() == is_requested).await.is_err() {
+        if requests.wait_for(|all| is_awaited(find_request(all, destination, lane))).await.is_err() {
             // The reader has stopped, so the lane is ending too.
             std::future::pending::<()>().await;
         }

@@ -34,7 +34,7 @@ pub(crate) fn load_lane(db: &Db, destination: &str, lane: u32) -> Result<(LaneSt
 
 /// Reads a lane without the scheduled events that are due after `horizon`; see
 /// [`litepost_store::LaneWrite::load_until`].
-pub(super) fn load_until(
+pub(crate) fn load_until(
     db: &Db,
     destination: &str,
     lane: u32,

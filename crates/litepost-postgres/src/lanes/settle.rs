@@ -42,19 +42,43 @@ const CHECK_AND_MOVE_CURSORS: &str = "event AS MATERIALIZED (SELECT * FROM litep
 
 const JOIN_ACCEPTED: &str = "JOIN accepted USING (destination, lane)";
 
-const RELEASE_GROUPS: &str = ", released AS (DELETE FROM litepost_blocked b \
-    USING json_populate_recordset(NULL::litepost_blocked, $6::json) r JOIN accepted USING (destination, lane) \
-    WHERE (b.destination, b.lane, b.line_kind, b.line) = (r.destination, r.lane, r.line_kind, r.line))";
+/// The primary key of `litepost_blocked` in a row `r`.
+const KEY_OF_ROW: &str = "r.destination, r.lane, r.line_kind, r.line";
+
+/// A subquery for `column` of the blocked group whose primary key is `key_values`.
+///
+/// With an equality, a planner without statistics may take the index by due time, and read the whole lane. Only the primary key has
+/// the order that this asks for.
+pub(crate) fn blocked_row_sql(column: &str, key_values: &str) -> String {
+    const KEY: &str = "b.destination, b.lane, b.line_kind, b.line";
+    format!(
+        "(SELECT b.{column} FROM litepost_blocked b WHERE ({KEY}) >= ({key_values}) AND ({KEY}) <= ({key_values}) ORDER BY {KEY} LIMIT 1)"
+    )
+}
+
+fn release_groups_sql() -> String {
+    format!(
+        ", released AS (DELETE FROM litepost_blocked WHERE ctid = ANY (ARRAY(SELECT {} \
+         FROM json_populate_recordset(NULL::litepost_blocked, $6::json) r {JOIN_ACCEPTED})))",
+        blocked_row_sql("ctid", KEY_OF_ROW)
+    )
+}
 
 /// Records the groups whose first event is settled; see [`litepost_store::retention`]. It reads them as they were
 /// before.
-const RECORD_GROUPS_FOR_RETENTION: &str = ", retained AS (INSERT INTO litepost_meta AS m (name, value) \
-    SELECT g.value || line_kind || ':' || line, lpad(min(b.first_seq)::text, 20, '0') FROM litepost_meta g, \
-      (SELECT * FROM json_populate_recordset(NULL::litepost_blocked, $5::json) \
-       UNION ALL SELECT * FROM json_populate_recordset(NULL::litepost_blocked, $6::json)) r \
-      JOIN accepted USING (destination, lane) JOIN litepost_blocked b USING (destination, lane, line_kind, line) \
-    WHERE g.name = 'retain:current' AND (r.first_seq IS NULL OR r.first_seq > b.first_seq) GROUP BY 1 \
-    ON CONFLICT (name) DO UPDATE SET value = least(m.value, excluded.value))";
+fn record_groups_for_retention_sql() -> String {
+    format!(
+        ", retained AS (INSERT INTO litepost_meta AS m (name, value) \
+         SELECT g.value || line_kind || ':' || line, lpad(min(stored_seq)::text, 20, '0') FROM litepost_meta g, \
+           (SELECT line_kind, line, first_seq, {} AS stored_seq \
+            FROM (SELECT * FROM json_populate_recordset(NULL::litepost_blocked, $5::json) \
+              UNION ALL SELECT * FROM json_populate_recordset(NULL::litepost_blocked, $6::json)) r {JOIN_ACCEPTED} \
+            WHERE EXISTS (SELECT FROM litepost_meta WHERE name = 'retain:current') OFFSET 0) changed \
+         WHERE g.name = 'retain:current' AND stored_seq IS NOT NULL AND (first_seq IS NULL OR first_seq > stored_seq) GROUP BY 1 \
+         ON CONFLICT (name) DO UPDATE SET value = least(m.value, excluded.value))",
+        blocked_row_sql("first_seq", KEY_OF_ROW)
+    )
+}
 
 /// The copy is made in the server, so no byte can change on the way. `dead_id` gives the order.
 const INSERT_DEAD_LETTERS: &str = ", letter AS (SELECT l.* FROM json_populate_recordset(NULL::litepost_dead, $7::json) l \
@@ -159,8 +183,12 @@ impl SettlementRows {
         } else {
             format!(", blocked AS ({})", upsert_groups_sql("$5", JOIN_ACCEPTED))
         };
-        let release = if self.released.is_empty() { "" } else { RELEASE_GROUPS };
-        let retain = if self.blocked.is_empty() && self.released.is_empty() { "" } else { RECORD_GROUPS_FOR_RETENTION };
+        let release = if self.released.is_empty() { String::new() } else { release_groups_sql() };
+        let retain = if self.blocked.is_empty() && self.released.is_empty() {
+            String::new()
+        } else {
+            record_groups_for_retention_sql()
+        };
 
         let (dead_letter, count_dead) = if self.dead.is_empty() {
             ("", "")

@@ -6,6 +6,7 @@ use litepost_store::admin::KeyFilter;
 use litepost_store::dead::DeadFilter;
 
 use crate::db::Param;
+use crate::lanes::blocked_row_sql;
 
 /// Conditions and their parameters. It is displayed as their conjunction.
 #[derive(Default)]
@@ -18,13 +19,30 @@ impl SqlConditions {
     /// The conditions on `litepost_blocked` for the fields of `filter` that are set.
     pub(crate) fn for_blocked_keys(filter: &KeyFilter<'_>) -> Self {
         let to_owned = |value: Option<&str>| value.map(str::to_owned);
-        let (group_kind, group_name) = filter.line.unzip();
+        let destination = || Some(filter.destination.to_owned());
+        let groups = match (filter.lane, filter.line) {
+            (Some(lane), Some((kind, name))) => {
+                let mut conditions = Self::default();
+                let [destination, kind, name] =
+                    [filter.destination, kind, name].map(|text| conditions.bind(text.to_owned()));
+                let lane = conditions.bind(i64::from(lane));
+                let row_address = blocked_row_sql("ctid", &format!("{destination}, {lane}, {kind}, {name}"));
+                conditions.terms.push(format!("ctid = {row_address}"));
+                conditions
+            }
+            // An index can skip other states or groups only if the query names their lanes.
+            (lane, group) => Self::default()
+                .and("destination = ?", destination())
+                .and("lane = ?", lane.map(i64::from))
+                .and(
+                    "lane = ANY (ARRAY(SELECT lane FROM litepost_cursor WHERE destination = ?))",
+                    destination().filter(|_| lane.is_none() && filter.state.is_some()),
+                )
+                .and("line_kind = ?", to_owned(group.map(|(kind, _)| kind)))
+                .and("line = ?", to_owned(group.map(|(_, name)| name))),
+        };
 
-        Self::default()
-            .and("destination = ?", to_owned(Some(filter.destination)))
-            .and("lane = ?", filter.lane.map(i64::from))
-            .and("line_kind = ?", to_owned(group_kind))
-            .and("line = ?", to_owned(group_name))
+        groups
             .and("state = ?", filter.state.map(|state| state.as_str().to_owned()))
             .and("error_code = ?", to_owned(filter.error_code))
             .and("first_seq > ?", filter.after.map(|seq| seq.0))

@@ -3,7 +3,7 @@
 //! Invariant: two dead letters have the same error if destination, reason and error code are equal, and their messages
 //! differ only in words that contain a digit, such as ids and amounts.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::ops::ControlFlow;
 
 use litepost_core::Millis;
@@ -45,6 +45,26 @@ pub struct DeadGroup {
     pub count: i64,
     /// When the newest one was dead-lettered.
     pub newest_at: Millis,
+    #[serde(skip)]
+    counts_by_type: BTreeMap<String, i64>,
+}
+
+impl DeadGroup {
+    /// See [`super::list_types`].
+    #[must_use]
+    pub fn list_types(&self) -> Option<String> {
+        super::list_types(self.counts_by_type.iter().map(|(kind, count)| (kind.as_str(), *count)))
+    }
+
+    fn add(&mut self, row: &DeadError<'_>) {
+        self.count += 1;
+
+        let kind = String::from_utf8_lossy(row.kind);
+        match self.counts_by_type.get_mut(&*kind) {
+            Some(count) => *count += 1,
+            None => drop(self.counts_by_type.insert(kind.into_owned(), 1)),
+        }
+    }
 }
 
 /// The result of [`DeadSelection::groups`].
@@ -81,7 +101,7 @@ impl DeadSelection {
                 write_signature(row, &mut signature);
             }
             if let Some(&index) = group_index_by_signature.get(&signature) {
-                summary.groups[index].count += 1;
+                summary.groups[index].add(row);
             } else if summary.groups.len() < GROUPS_MAX {
                 group_index_by_signature.insert(signature.clone(), summary.groups.len());
                 summary.groups.push(new_group(row));
@@ -174,6 +194,7 @@ fn new_group(row: &DeadError<'_>) -> DeadGroup {
         error: row.error.map(|error| lossy_text(strip_traceback(error))),
         count: 1,
         newest_at: row.dead_at,
+        counts_by_type: [(lossy_text(row.kind), 1)].into(),
     }
 }
 

@@ -35,6 +35,27 @@ pub enum WaitReason {
     Scheduled,
 }
 
+/// Selects a list of waiting events.
+#[derive(Clone, Copy, Debug)]
+pub struct WaitingList<'a> {
+    /// Why they wait.
+    pub reason: WaitReason,
+    /// Only those of this destination.
+    pub destination: Option<&'a str>,
+    /// Only those of this type. No index covers it, so each waiting event is read.
+    pub kind: Option<&'a str>,
+    /// The total is counted only up to this number, which takes constant time.
+    pub total_max: Option<u32>,
+}
+
+impl<'a> WaitingList<'a> {
+    /// The whole list of one destination, or of all.
+    #[must_use]
+    pub const fn new(reason: WaitReason, destination: Option<&'a str>) -> Self {
+        Self { reason, destination, kind: None, total_max: None }
+    }
+}
+
 /// A place in the list that [`waiting`] returns, which is sorted by these fields. The default is its start.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WaitingListPosition {
@@ -125,24 +146,24 @@ pub struct UnroutedListEntry {
     pub expires_at: Option<Millis>,
 }
 
-/// Lists at most `limit` blocked keys or scheduled events that follow `start_after`, of one destination or of all.
+/// Lists at most `limit` blocked keys or scheduled events that follow `start_after`.
 pub fn waiting(
     snapshot: &dyn Snapshot,
-    reason: WaitReason,
-    destination: Option<&str>,
+    list: WaitingList<'_>,
     start_after: &WaitingListPosition,
     limit: u32,
 ) -> Result<ListPage<WaitingEvent, WaitingListPosition>, StoreError> {
-    let total = snapshot.count_blocked(reason, destination)?;
-    // If the count has found nothing, listing would only scan the rows with the other wait reason a second time.
-    let mut blocked_keys = if total == 0 {
-        Vec::new()
-    } else {
-        snapshot.blocked_after(reason, destination, start_after, i64::from(limit) + 1)?
+    let total = match list.total_max {
+        Some(total_max) => {
+            let counted_keys = snapshot.blocked_after(list, &WaitingListPosition::default(), total_max.into())?;
+            i64::try_from(counted_keys.len()).unwrap_or(i64::MAX)
+        }
+        None => snapshot.count_blocked(list)?,
     };
+    let mut blocked_keys = snapshot.blocked_after(list, start_after, i64::from(limit) + 1)?;
 
     let next_page = truncate_to_page(&mut blocked_keys, limit).map(|last_key| WaitingListPosition {
-        due: if reason == WaitReason::Scheduled { last_key.next_attempt.0 } else { 0 },
+        due: if list.reason == WaitReason::Scheduled { last_key.next_attempt.0 } else { 0 },
         seq: last_key.first.0,
         destination: last_key.destination.clone(),
     });

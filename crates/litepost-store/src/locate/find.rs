@@ -11,7 +11,7 @@ use crate::{Snapshot, StoreError};
 
 /// How far the times of neighbouring events may be out of order, tried in turn: producers' clocks differ, and a transaction can
 /// commit long after it wrote.
-const TIME_TOLERANCES_MS: [i64; 2] = [2_000, 120_000];
+const TIME_TOLERANCES_MS: [i64; 3] = [2, 2_000, 120_000];
 /// Rows scanned between two progress reports.
 const ROWS_PER_REPORT: i64 = 50_000;
 
@@ -47,11 +47,13 @@ fn find_any_position(
 
     let id_time = uuid_time_ms(id);
     if let Some(id_time) = id_time {
+        // Scheduled events are usually set aside.
+        let oldest_stored_seq = first_event_at_or_after(snapshot, Seq::ZERO)?.map_or(first_seq, |event| event.seq.0);
         for tolerance_ms in TIME_TOLERANCES_MS {
             let start_time = Millis(id_time - tolerance_ms);
             let end_time = Millis(id_time + tolerance_ms + 1);
-            let window_start = bisect_by_time(snapshot, first_seq, last_seq, start_time, &mut rows_read)?;
-            let window_end = bisect_by_time(snapshot, first_seq, last_seq, end_time, &mut rows_read)?;
+            let window_start = bisect_by_time(snapshot, oldest_stored_seq, last_seq, start_time, &mut rows_read)?;
+            let window_end = bisect_by_time(snapshot, oldest_stored_seq, last_seq, end_time, &mut rows_read)?;
             rows_read += window_end - window_start;
             if let Some(seq) = search_range(window_start, window_end)? {
                 return Ok((Some(seq), LookupMethod::ByTime, rows_read));

@@ -6,7 +6,7 @@ use serde::Serialize;
 
 use super::{DeliveryProgress, progress};
 use crate::admin::KeyFilter;
-use crate::browse::{WaitReason, WaitingListPosition};
+use crate::browse::{WaitReason, WaitingList, WaitingListPosition};
 use crate::lanes::DestinationFilter;
 use crate::routing::FilterChange;
 use crate::{Snapshot, StoreError};
@@ -51,8 +51,11 @@ pub fn backlog(
     let has_due = has_scheduled_events && {
         // The list is ordered by due time, so its first event decides.
         let list_start = WaitingListPosition::default();
-        let next_scheduled_event =
-            snapshot.blocked_after(WaitReason::Scheduled, Some(destination), &list_start, /* limit */ 1)?;
+        let next_scheduled_event = snapshot.blocked_after(
+            WaitingList::new(WaitReason::Scheduled, Some(destination)),
+            &list_start,
+            /* limit */ 1,
+        )?;
         next_scheduled_event.iter().any(|event| event.next_attempt <= due_by)
     };
 

@@ -13,6 +13,7 @@ mod groups;
 mod holds;
 mod kept_holds;
 mod key_history;
+mod key_positions;
 mod plain;
 mod plan;
 mod put_back;
@@ -30,6 +31,7 @@ pub(crate) use self::group_letters::LettersByGroup;
 use self::groups::InOrderReplayGroup;
 pub use self::holds::{HeldGroup, HoldingLetter, oldest_hold};
 pub(super) use self::kept_holds::groups_held_after_rewind;
+use self::key_positions::KeyPositions;
 pub use self::plain::ReplayOptions;
 pub use self::plan::{RefusedReplay, ReplayRefusal};
 pub(super) use self::release::release_skipped;
@@ -157,10 +159,13 @@ impl Operator {
             return Ok(InOrderReplayOutcome { report, left_open_count, refusals: Vec::new() });
         }
 
+        let mut key_positions = KeyPositions::default();
         let has_many_letters = count_letters(&remaining_groups) > CHUNK_ROWS_MIN;
         if (has_many_letters || remaining_groups.len() > 1) && !self.dry_run {
             // This may take several transactions, so a dry run finds any refusal before the first one commits.
-            self.read(|snapshot| replay_chunk(OperationTx::DryRun(snapshot), request, &mut remaining_groups.clone()))?;
+            self.read(|snapshot| {
+                replay_chunk(OperationTx::DryRun(snapshot), request, &mut remaining_groups.clone(), &mut key_positions)
+            })?;
         }
 
         let newest_id = remaining_groups.iter().flat_map(|group| &group.letters).map(|letter| letter.dead_id).max();
@@ -181,7 +186,8 @@ impl Operator {
                     left_open_count = count_left_unresolved(&*tx, request, &remaining_groups)?;
                     remove_refused(&mut remaining_groups);
                 }
-                let (chunk_report, budget) = replay_chunk(tx, request, &mut remaining_groups)?;
+                let (chunk_report, budget) = replay_chunk(tx, request, &mut remaining_groups, &mut key_positions)?;
+                self.keep_lanes(!remaining_groups.is_empty());
 
                 let mut audit_detail = plain::audit_detail(&chunk_report, request.edit, request.out_of_order);
                 if *request.scope != OperationScope::Destination {
@@ -317,6 +323,7 @@ fn replay_chunk(
     tx: OperationTx<'_>,
     request: InOrderReplayRequest<'_>,
     remaining_groups: &mut Vec<InOrderReplayGroup>,
+    key_positions: &mut KeyPositions,
 ) -> Result<(InOrderReplayReport, TransactionBudget), StoreError> {
     if remaining_groups.is_empty() {
         return refuse_empty_selection(&*tx, request);
@@ -330,7 +337,8 @@ fn replay_chunk(
     let batch_size = if is_dry_run { usize::MAX } else { CHUNK_ROWS_MIN };
     let mut report = InOrderReplayReport { replayed: Vec::new(), put_back: false };
 
-    while let Some(group) = remaining_groups.first_mut()
+    let mut finished_count = 0;
+    while let Some(group) = remaining_groups.get_mut(finished_count)
         && (is_dry_run || !budget.is_full())
     {
         let newest_batch_start = group.letters.len().saturating_sub(batch_size);
@@ -342,7 +350,13 @@ fn replay_chunk(
             }
             Some(held_group)
                 if group.can_put_back
-                    && put_back::is_possible(&*tx, request, &held_group, &group.letters[newest_batch_start..])? =>
+                    && put_back::is_possible(
+                        &*tx,
+                        request,
+                        &held_group,
+                        &group.letters[newest_batch_start..],
+                        key_positions,
+                    )? =>
             {
                 // They become pending again at their own positions, newest first. The oldest releases the held events.
                 let newest_letters = group.letters.split_off(newest_batch_start);
@@ -373,8 +387,10 @@ fn replay_chunk(
             report.put_back = true;
         }
         report.replayed.extend(replays);
-        remaining_groups.retain(|group| !group.letters.is_empty());
+        finished_count += usize::from(group.letters.is_empty());
     }
+
+    remaining_groups.drain(..finished_count);
     Ok((report, budget))
 }
 

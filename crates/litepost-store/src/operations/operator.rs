@@ -1,5 +1,6 @@
 //! The operator's options and transactions.
 
+use std::cell::Cell;
 use std::fmt;
 use std::ops::Deref;
 use std::time::Duration;
@@ -41,6 +42,11 @@ pub struct Operator {
     pub(super) force: bool,
     pub(super) dry_run: bool,
     pub(super) reapply: bool,
+    /// See [`Operator::pause_beside_calls`].
+    pub(super) pauses_beside_calls: bool,
+    pub(super) has_left_calls_running: Cell<bool>,
+    /// See [`Operator::keep_lanes`].
+    pub(super) keeps_lanes: Cell<bool>,
 }
 
 impl fmt::Debug for Operator {
@@ -101,6 +107,9 @@ impl Operator {
             force: false,
             dry_run: false,
             reapply: false,
+            pauses_beside_calls: false,
+            has_left_calls_running: Cell::new(false),
+            keeps_lanes: Cell::new(false),
         })
     }
 
@@ -177,6 +186,19 @@ impl Operator {
     pub fn reapply(mut self, reapply: bool) -> Self {
         self.reapply = reapply;
         self
+    }
+
+    /// Lets a pause, and the resume of a whole destination, succeed although a lane is not handed over in time. Its
+    /// running calls then go on.
+    #[must_use]
+    pub fn pause_beside_calls(self) -> Self {
+        Self { pauses_beside_calls: true, ..self }
+    }
+
+    /// Whether an operation has succeeded only because of [`Operator::pause_beside_calls`].
+    #[must_use]
+    pub fn has_left_calls_running(&self) -> bool {
+        self.has_left_calls_running.get()
     }
 
     /// Runs `read` in one snapshot.

@@ -50,7 +50,7 @@ pub fn outlook(
         let head = head(snapshot)?;
         let mut max_acked = head;
         for lane in 0..stored_assignment.lanes {
-            let (lane_state, cursor_row) = match snapshot.load(destination, lane) {
+            let (lane_state, cursor_row) = match snapshot.load_unscheduled(destination, lane) {
                 // The relay creates it again.
                 Err(StoreError::UnknownLane { .. }) => continue,
                 result => result?,

@@ -1,7 +1,8 @@
 //! Pauses and resumes destinations, topics and keys.
 //!
 //! No relay can acquire a lane of a paused destination; a paused topic or key is blocked as if behind a failed event.
-//! Invariant: a pause lasts until an operator resumes it, across restarts.
+//! Invariants: a pause lasts until an operator resumes it, across restarts; a relay that holds a lane while a pause is stored gets a
+//! notice of it.
 
 use litepost_core::hint;
 use litepost_core::pipeline::{BlockedState, OperatorDecisions};
@@ -54,7 +55,7 @@ impl Operator {
             ));
         }
 
-        self.with_lanes_in(extent, "pause", destination, |tx| {
+        self.change_pauses(extent, "pause", destination, /* releases_keys */ false, |tx| {
             // This pause replaces that of an unfinished command, which would end with the command.
             let is_new_pause = find_pause(&*tx, destination, scope)?.is_none_or(|pause| pause.is_unfinished_command());
             for pause in unfinished_skips(&*tx, destination, scope)? {
@@ -91,7 +92,8 @@ impl Operator {
         destination: &str,
         scope: &OperationScope,
     ) -> Result<ResumeReport, StoreError> {
-        self.with_lanes_in(extent, "resume", destination, |tx| {
+        let releases_keys = *scope != OperationScope::Destination;
+        self.change_pauses(extent, "resume", destination, releases_keys, |tx| {
             let pause = find_pause(&*tx, destination, scope)?;
             let unfinished_skip = unfinished_skips(&*tx, destination, scope)?.into_iter().next();
             if let Some(pause) = unfinished_skip.or_else(|| pause.clone().filter(PauseRecord::is_unfinished_command)) {
@@ -137,16 +139,26 @@ impl Operator {
         })
     }
 
-    fn with_lanes_in<T>(
+    /// Runs `operation` with the destination's lanes or, if the operator allows it, beside a relay that keeps them. Blocked
+    /// keys belong to a lane's holder, so releasing them always needs the lanes.
+    fn change_pauses<T>(
         &self,
         extent: PauseExtent,
         action: &'static str,
         destination: &str,
-        operation: impl FnMut(OperationTx<'_>) -> Result<(T, Json), StoreError>,
+        releases_keys: bool,
+        mut operation: impl FnMut(OperationTx<'_>) -> Result<(T, Json), StoreError>,
     ) -> Result<T, StoreError> {
-        match extent {
-            PauseExtent::OneFile => self.with_exclusive_lanes(action, destination, operation),
-            PauseExtent::AllFiles => self.with_exclusive_lanes_of(action, Some(destination), operation),
+        let result = match extent {
+            PauseExtent::OneFile => self.with_exclusive_lanes(action, destination, &mut operation),
+            PauseExtent::AllFiles => self.with_exclusive_lanes_of(action, Some(destination), &mut operation),
+        };
+
+        match result {
+            Err(StoreError::LaneHeld { .. }) if self.pauses_beside_calls && !releases_keys => {
+                self.run_beside_holders(action, destination, operation)
+            }
+            result => result,
         }
     }
 }

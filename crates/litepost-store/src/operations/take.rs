@@ -14,9 +14,9 @@ use std::time::{Duration, Instant};
 use serde_json::Value as Json;
 
 use super::operator::{OperationTx, commit};
-use super::{Operator, cursors};
-use crate::admin::CommitOrder;
-use crate::lanes::{HolderInfo, holder_is_gone};
+use super::{DEFAULT_PATIENCE, Operator, cursors};
+use crate::admin::{AdminTx, CommitOrder};
+use crate::lanes::{HandoverRequest, HolderInfo, holder_is_gone};
 use crate::lease::{LeaseExpiryTimer, handover_time};
 use crate::snapshot::Cursor;
 use crate::{StoreError, clock, routing, text};
@@ -94,6 +94,32 @@ impl Operator {
             let _ = self.withdraw_handover_requests(destination);
         }
         outcome
+    }
+
+    /// Leaves the lanes requested after the current transaction if `is_unfinished`. Otherwise a relay would take them between two
+    /// chunks, start its handlers, and hand the lanes over again.
+    pub(super) fn keep_lanes(&self, is_unfinished: bool) {
+        self.keeps_lanes.set(is_unfinished);
+    }
+
+    /// Runs `operation`, which may change only pauses, while relays hold the lanes, and leaves them a notice of it.
+    pub(super) fn run_beside_holders<T>(
+        &self,
+        action: &'static str,
+        destination: &str,
+        operation: impl FnOnce(OperationTx<'_>) -> Result<(T, Json), StoreError>,
+    ) -> Result<T, StoreError> {
+        let tx = self.begin_write(action, CommitOrder::DurableFirst)?;
+        let (result, audit_detail) = operation(OperationTx::Write(&*tx))?;
+        if !audit_detail.is_null() {
+            tx.audit(&self.attribution, action, Some(destination), &audit_detail)?;
+        }
+
+        let requester = HolderInfo::current().to_json();
+        tx.request_lanes(Some(destination), &self.request_nonce, &requester, HandoverRequest::NOTICE_PATIENCE_MS)?;
+        commit(tx, action)?;
+        self.has_left_calls_running.set(true);
+        Ok(result)
     }
 
     /// Requests the lanes, polls until they are free, and then runs `operation`. Fails if a lane is still held at the
@@ -202,6 +228,7 @@ impl Operator {
         }
         tx.fence(destination)?;
 
+        self.keeps_lanes.set(false);
         let (result, mut audit_detail) = operation(OperationTx::Write(&*tx))?;
         if held_lane_count > 0
             && let Json::Object(fields) = &mut audit_detail
@@ -213,6 +240,9 @@ impl Operator {
         }
 
         tx.withdraw_requests(destination, &self.request_nonce)?;
+        if self.keeps_lanes.get() {
+            self.insert_requests(&*tx, destination, DEFAULT_PATIENCE)?;
+        }
         commit(tx, action)?;
         Ok(Some(result))
     }
@@ -230,11 +260,19 @@ impl Operator {
             return Ok(());
         }
 
-        let timeout_ms = i64::try_from(timeout.as_millis()).unwrap_or(i64::MAX);
-        let requester = HolderInfo::current().to_json();
         let tx = self.admin.begin(DOING, CommitOrder::DurableFirst)?;
-        tx.request_lanes(destination, &self.request_nonce, &requester, timeout_ms)?;
+        self.insert_requests(&*tx, destination, timeout)?;
         tx.commit()
+    }
+
+    fn insert_requests(
+        &self,
+        tx: &dyn AdminTx,
+        destination: Option<&str>,
+        timeout: Duration,
+    ) -> Result<(), StoreError> {
+        let timeout_ms = i64::try_from(timeout.as_millis()).unwrap_or(i64::MAX);
+        tx.request_lanes(destination, &self.request_nonce, &HolderInfo::current().to_json(), timeout_ms)
     }
 
     fn withdraw_handover_requests(&self, destination: Option<&str>) -> Result<(), StoreError> {

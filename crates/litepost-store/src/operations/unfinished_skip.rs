@@ -3,12 +3,14 @@
 //! Its name is the skip's selection, so each unfinished skip has its own. Invariant: only a skip that has marked all of those
 //! events ends it.
 
+use std::mem::discriminant;
+
 use litepost_core::{Argument, Hint, Seq, hint};
 use serde::{Deserialize, Serialize};
 
 use super::chunks::pause_while_unfinished;
 use super::types::UNFINISHED_COMMAND;
-use super::{OperationScope, PauseRecord};
+use super::{OperationScope, PauseRecord, SkipTiming};
 use crate::admin::AdminTx;
 use crate::{StoreError, clock};
 
@@ -19,17 +21,19 @@ pub(super) struct SkipSelection {
     key: Option<String>,
     #[serde(rename = "type")]
     kind: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    timing: Option<SkipTiming>,
     up_to: i64,
 }
 
 impl SkipSelection {
-    pub(super) fn new(scope: &OperationScope, kind: Option<&str>, up_to: Seq) -> Self {
+    pub(super) fn new(scope: &OperationScope, kind: Option<&str>, timing: Option<SkipTiming>, up_to: Seq) -> Self {
         let (topic, key) = match scope {
             OperationScope::Destination => (None, None),
             OperationScope::Topic(topic) => (Some(topic.clone()), None),
             OperationScope::Key(key) => (None, Some(key.clone())),
         };
-        Self { topic, key, kind: kind.map(str::to_owned), up_to: up_to.0 }
+        Self { topic, key, kind: kind.map(str::to_owned), timing, up_to: up_to.0 }
     }
 
     /// The selection of the skip that has set `pause`, if one has.
@@ -43,10 +47,20 @@ impl SkipSelection {
 
     fn covers(&self, other: &Self) -> bool {
         let mut selector_pairs = self.selectors().into_iter().zip(other.selectors());
-        self.up_to >= other.up_to && selector_pairs.all(|(own, others)| own.1.is_none() || own == others)
+        // A repetition has a later time.
+        let covers_timing =
+            self.timing.is_none_or(|timing| other.timing.as_ref().map(discriminant) == Some(discriminant(&timing)));
+        covers_timing
+            && self.up_to >= other.up_to
+            && selector_pairs.all(|(own, others)| own.1.is_none() || own == others)
     }
 
     fn finishing_step(&self, destination: &str) -> Hint {
+        // The command would take both the due and the scheduled events.
+        if self.timing.is_some() {
+            return hint!("if the skip was interrupted, repeat it in the dashboard");
+        }
+
         let to_flag = |(name, value): (&str, Option<&str>)| Some(Argument::Joined(format!("--{name}"), value?.into()));
         let flags: Vec<Argument> = self.selectors().into_iter().filter_map(to_flag).collect();
         let flags = if flags.is_empty() { vec![Argument::word("--all")] } else { flags };

@@ -160,6 +160,8 @@ pub struct DeadError<'a> {
     pub error_code: Option<&'a [u8]>,
     /// The first 500 characters of the destination's message.
     pub error: Option<&'a [u8]>,
+    /// The event's type.
+    pub kind: &'a [u8],
     /// When the event was dead-lettered.
     pub dead_at: Millis,
 }

@@ -189,7 +189,7 @@ pub(super) fn locate_finds_a_pruned_event_among_the_dead_letters(create: Create)
     let life = |n| locate(&*snapshot, &id(n), &[], &HintScope::default(), |_, _| {}).unwrap();
     assert_eq!(
         [30, 163, 5_000].map(|n| life(n).found),
-        [LookupMethod::PrunedOrNever, LookupMethod::ByScan, LookupMethod::Nowhere]
+        [LookupMethod::PrunedOrNever, LookupMethod::ByTime, LookupMethod::Nowhere]
     );
     let dead = life(7);
     assert_eq!((dead.found, dead.seq, dead.key.as_deref()), (LookupMethod::AmongDead, Some(Seq(7)), Some("k7")));
@@ -276,7 +276,7 @@ pub(super) fn blocked_and_scheduled_events_are_paged(create: Create) {
     let list = |wait, destination| {
         let (mut rows, mut next) = (Vec::new(), Some(WaitingListPosition::default()));
         while let Some(after) = next {
-            let page = browse::waiting(&*snapshot, wait, destination, &after, 1).unwrap();
+            let page = browse::waiting(&*snapshot, browse::WaitingList::new(wait, destination), &after, 1).unwrap();
             let row =
                 |row: browse::WaitingEvent| (row.seq.0, row.key.unwrap(), row.state, row.next_attempt, page.total);
             rows.extend(page.rows.into_iter().map(row));

@@ -18,17 +18,12 @@ use crate::snapshot::key_conditions;
 const DOING: &str = "updating a destination's lanes";
 
 impl SqliteTx<'_> {
-    /// Runs an UPDATE or DELETE on the selected keys. `now` is the value of its parameter, if it has one.
-    fn change_blocked_keys(
-        &self,
-        statement: &str,
-        now: Option<Millis>,
-        filter: &KeyFilter<'_>,
-    ) -> Result<(), StoreError> {
-        let (conditions, condition_values) = key_conditions(filter);
-        let now_value = now.map(|now| now.0.into());
-        let values = now_value.into_iter().chain(condition_values);
-        self.run("updating blocked keys", &format!("{statement} WHERE {conditions}"), params_from_iter(values))
+    /// Updates the selected keys. `now` is the value of the parameter in `assignments`.
+    fn update_blocked_keys(&self, assignments: &str, now: Millis, filter: &KeyFilter<'_>) -> Result<(), StoreError> {
+        let (index, conditions, condition_values) = key_conditions(filter);
+        let sql = format!("UPDATE main.litepost_blocked {index} SET {assignments} WHERE {conditions}");
+        let values = std::iter::once(now.0.into()).chain(condition_values);
+        self.run("updating blocked keys", &sql, params_from_iter(values))
     }
 }
 
@@ -105,20 +100,18 @@ impl CursorAdmin for SqliteTx<'_> {
     }
 
     fn delete_keys(&self, filter: &KeyFilter<'_>) -> Result<(), StoreError> {
-        self.change_blocked_keys("DELETE FROM main.litepost_blocked", None, filter)
+        let (index, conditions, values) = key_conditions(filter);
+        let sql = format!("DELETE FROM main.litepost_blocked {index} WHERE {conditions}");
+        self.run("updating blocked keys", &sql, params_from_iter(values))
     }
 
     fn release_keys(&self, filter: &KeyFilter<'_>, now: Millis) -> Result<(), StoreError> {
-        let sql = "UPDATE main.litepost_blocked SET state = 'releasing', next_attempt = ?, error_code = nullif(error_code, 'paused')";
-        self.change_blocked_keys(sql, Some(now), filter)
+        let assignments = "state = 'releasing', next_attempt = ?, error_code = nullif(error_code, 'paused')";
+        self.update_blocked_keys(assignments, now, filter)
     }
 
     fn expedite_keys(&self, filter: &KeyFilter<'_>, now: Millis) -> Result<(), StoreError> {
-        self.change_blocked_keys(
-            "UPDATE main.litepost_blocked SET next_attempt = min(next_attempt, ?)",
-            Some(now),
-            filter,
-        )
+        self.update_blocked_keys("next_attempt = min(next_attempt, ?)", now, filter)
     }
 
     /// Inserts a former lane assignment that ends now. For a stored one, updates only `counts` (whether what was

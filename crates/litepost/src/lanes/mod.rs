@@ -39,7 +39,7 @@ use crate::sqloutbox::{BridgeStepReport, SqloutboxBridge};
 
 pub(crate) use lease::{record_idle, wishes};
 pub use prune::{CheckpointMode, CheckpointResult};
-pub(crate) use register::{decisions, former, load, split, split_of};
+pub(crate) use register::{decisions, former, load, load_until, split, split_of};
 pub(crate) use settle::{block, forget_line};
 pub use vacuum::VacuumReport;
 

@@ -153,7 +153,7 @@ pub(crate) fn load(
 }
 
 /// See [`litepost_store::LaneWrite::load_until`].
-pub(super) fn load_until(
+pub(crate) fn load_until(
     connection: &Connection,
     destination: &str,
     lane: u32,

@@ -91,6 +91,17 @@ impl DiskSpace {
 }
 
 impl LaneStore {
+    /// As [`LaneStore::keep_reserve`], for a file that is not open. It is opened only if its disk is short of space.
+    #[doc(hidden)]
+    pub fn keep_reserve_of(path: &Path) -> Result<bool, StoreError> {
+        let free_bytes = platform::free_bytes(location::directory(&location::real(path)));
+        if free_bytes.is_some_and(|bytes| bytes < LOW_SPACE_BYTES) {
+            Self::open(path)?.keep_reserve()
+        } else {
+            Ok(false)
+        }
+    }
+
     /// Keeps the reserve that lets this store write on a full disk, and frees the WAL's space when that is needed. False if the
     /// disk has plenty of space, and nothing was done.
     #[doc(hidden)]

@@ -2,7 +2,12 @@
 //!
 //! Invariant: a rebuilt table keeps its rows, and the columns, indexes and triggers that the application added to it.
 
+use std::cell::OnceCell;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
 use litepost_store::quote::identifier as quote;
+use parking_lot::Mutex;
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, Result};
 
@@ -33,22 +38,64 @@ struct ColumnInfo {
 pub(super) struct SchemaComparison<'a> {
     file: &'a Connection,
     actual_objects: Vec<SchemaObject>,
-    pristine_database: Connection,
-    expected_objects: Vec<SchemaObject>,
+    format: SchemaFormat,
+    /// A new file, which is created only if an object's SQL differs.
+    pristine_database: OnceCell<Connection>,
+    expected_objects: Arc<[SchemaObject]>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct SchemaFormat {
+    version: u32,
+    has_job_objects: bool,
+}
+
+impl SchemaFormat {
+    fn create_database(self) -> Result<Connection> {
+        let database = Connection::open_in_memory()?;
+        database.execute_batch(&definitions(self.version).join(";"))?;
+        if self.has_job_objects {
+            database.execute_batch(&job_definitions().join(";"))?;
+        }
+        Ok(database)
+    }
+
+    /// The objects of a new file. They are read once, because a command may compare thousands of files.
+    fn objects(self) -> Result<Arc<[SchemaObject]>> {
+        static OBJECTS_BY_FORMAT: Mutex<BTreeMap<SchemaFormat, Arc<[SchemaObject]>>> = Mutex::new(BTreeMap::new());
+
+        let mut objects_by_format = OBJECTS_BY_FORMAT.lock();
+        if let Some(objects) = objects_by_format.get(&self) {
+            return Ok(Arc::clone(objects));
+        }
+        let objects = read_objects(&self.create_database()?)?.into();
+        Ok(Arc::clone(objects_by_format.entry(self).or_insert(objects)))
+    }
 }
 
 impl<'a> SchemaComparison<'a> {
     pub(super) fn new(file: &'a Connection, version: u32) -> Result<Self> {
-        let pristine_database = Connection::open_in_memory()?;
-        pristine_database.execute_batch(&definitions(version).join(";"))?;
-
         // A file that has none of the objects for tracked jobs is complete without them.
         let actual_objects = read_objects(file)?;
-        if version == VERSION && actual_objects.iter().any(|object| JOB_OBJECTS.contains(&&*object.name)) {
-            pristine_database.execute_batch(&job_definitions().join(";"))?;
-        }
+        let has_job_objects =
+            version == VERSION && actual_objects.iter().any(|object| JOB_OBJECTS.contains(&&*object.name));
 
-        Ok(Self { file, actual_objects, expected_objects: read_objects(&pristine_database)?, pristine_database })
+        let format = SchemaFormat { version, has_job_objects };
+        Ok(Self {
+            file,
+            actual_objects,
+            format,
+            pristine_database: OnceCell::new(),
+            expected_objects: format.objects()?,
+        })
+    }
+
+    fn pristine_database(&self) -> Result<&Connection> {
+        if let Some(database) = self.pristine_database.get() {
+            return Ok(database);
+        }
+        let database = self.format.create_database()?;
+        Ok(self.pristine_database.get_or_init(|| database))
     }
 
     pub(super) fn find(&self, name: &str) -> Option<&SchemaObject> {
@@ -60,7 +107,7 @@ impl<'a> SchemaComparison<'a> {
     pub(super) fn find_foreign_object(&self) -> Result<Option<String>> {
         let is_only_litepost_object =
             self.actual_objects.iter().filter(|object| object.name.starts_with("litepost_")).count() == 1;
-        for expected in &self.expected_objects {
+        for expected in &*self.expected_objects {
             let Some(actual) = self.find(&expected.name).filter(|actual| !is_equivalent(&actual.sql, &expected.sql))
             else {
                 continue;
@@ -70,7 +117,7 @@ impl<'a> SchemaComparison<'a> {
                 kind if kind != expected.kind => false,
                 "table" => {
                     let actual_columns = read_columns(self.file, &actual.name)?;
-                    let expected_columns = read_columns(&self.pristine_database, &actual.name)?;
+                    let expected_columns = read_columns(self.pristine_database()?, &actual.name)?;
                     let has_all_columns = expected_columns
                         .iter()
                         .all(|column| actual_columns.iter().any(|other| other.name == column.name));
@@ -92,9 +139,10 @@ impl<'a> SchemaComparison<'a> {
     /// The objects that are missing or have another meaning.
     pub(super) fn differing_objects(&self) -> Result<Vec<SchemaObject>> {
         let mut differing = Vec::new();
-        for expected in &self.expected_objects {
+        for expected in &*self.expected_objects {
             let is_intact = match self.find(&expected.name) {
                 None => false,
+                Some(actual) if actual.sql == expected.sql => true,
                 Some(actual) if actual.kind == "table" => self.is_table_intact(&actual.name)?,
                 Some(actual) => is_equivalent(&actual.sql, &expected.sql),
             };
@@ -112,12 +160,12 @@ impl<'a> SchemaComparison<'a> {
             connection.query_row(sql, [table], |row| Ok((row.get(0)?, row.get(1)?)))
         };
         let actual_columns = read_columns(self.file, table)?;
-        let expected_columns = read_columns(&self.pristine_database, table)?;
+        let expected_columns = read_columns(self.pristine_database()?, table)?;
         let is_same_column = |(actual, expected): (&ColumnInfo, &ColumnInfo)| {
             actual.name == expected.name && is_equivalent(&actual.definition, &expected.definition)
         };
 
-        Ok(read_options(self.file)? == read_options(&self.pristine_database)?
+        Ok(read_options(self.file)? == read_options(self.pristine_database()?)?
             && actual_columns.len() >= expected_columns.len()
             && actual_columns.iter().zip(&expected_columns).all(is_same_column))
     }
@@ -169,7 +217,7 @@ impl<'a> SchemaComparison<'a> {
     fn rebuild_table(&self, table: &SchemaObject) -> Result<()> {
         let SchemaObject { name, sql, .. } = table;
         let actual_columns = read_columns(self.file, name)?;
-        let expected_columns = read_columns(&self.pristine_database, name)?;
+        let expected_columns = read_columns(self.pristine_database()?, name)?;
 
         self.file.execute_batch(&format!(
             "CREATE TABLE main.litepost_repair_copy AS SELECT * FROM main.{name}; DROP TABLE main.{name}; {sql}"

@@ -14,6 +14,8 @@ use crate::failure::CommandError;
 /// How long a lock of SQLite, or a server that does not answer, is waited for.
 const PATIENCE: Duration = Duration::from_secs(10);
 
+const SQLITE_CACHE_KIB: i64 = 128 * 1024;
+
 const URLS: &str = "postgres://user:password@host/database, mysql://user:password@host/database, or sqlite:PATH";
 
 pub(super) enum InboxConnection {
@@ -103,6 +105,8 @@ fn sqlite(url: &str) -> Result<InboxConnection, CommandError> {
             rusqlite::OpenFlags::SQLITE_OPEN_READ_WRITE | rusqlite::OpenFlags::SQLITE_OPEN_NO_MUTEX,
         )?;
         connection.busy_timeout(PATIENCE)?;
+        // Ids are random, so each batch of deletions touches pages all over the table.
+        connection.pragma_update(None, "cache_size", -SQLITE_CACHE_KIB)?;
         Ok(connection)
     };
     Ok(InboxConnection::Sqlite(open().map_err(|error| refused(&error).about(path))?))

@@ -30,6 +30,7 @@ pub(super) fn migrate(
     Ok(MigrateOutput {
         database: store.id(),
         created: false,
+        may_be_copy: true,
         from: versions.from,
         to: versions.to,
         journal_mode: None,

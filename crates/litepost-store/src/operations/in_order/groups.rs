@@ -10,6 +10,7 @@ use litepost_core::pipeline::BlockedState;
 use litepost_core::{DeadReason, Event, LaneAssignment, Ordering, OrderingGroup, OrderingGroupKind, Seq, hint};
 
 use super::group_letters::LaneAndGroup;
+use super::key_positions::KeyPositions;
 use super::selection::LetterSelection;
 use super::{InOrderReplayRequest, all_holds, holds, letter_filter, malformed_letter_error, put_back, scope_of};
 use crate::StoreError;
@@ -240,8 +241,8 @@ fn select_in_held_group(
         require_replayable_in_order(snapshot, request, &held_group, letter)?;
     }
     // To put events back is to make them pending at their own positions, instead of appending copies.
-    let can_put_back =
-        ids_with_waiting_replay.is_empty() && put_back::is_possible(snapshot, request, &held_group, &letters)?;
+    let can_put_back = ids_with_waiting_replay.is_empty()
+        && put_back::is_possible(snapshot, request, &held_group, &letters, &mut KeyPositions::default())?;
     let left_open_count = unresolved_count - count_unresolved(&letters);
     Ok(Some(InOrderReplayGroup {
         held_group: Some((held_group.lane, held_group.line)),

@@ -12,6 +12,7 @@ use super::all_holds::select_held_groups;
 use super::groups::{
     self, appended_replay, find_held_group, is_unresolved, lane_and_group_of_letter, letters_in_scope,
 };
+use super::key_positions::KeyPositions;
 use super::{InOrderReplayRequest, replay_chunk, scope_of};
 use crate::StoreError;
 use crate::admin::{BlockedGroupInLane, KeyFilter};
@@ -166,14 +167,16 @@ fn can_release_several_groups(snapshot: &dyn Snapshot, destination: &str) -> boo
         InOrderReplayRequest { destination, scope, selection: &DeadFilter::default(), edit: None, out_of_order: false };
 
     select_held_groups(snapshot, request, GROUPS_TRIED).is_ok_and(|mut groups| {
-        groups.len() == GROUPS_TRIED && replay_chunk(OperationTx::DryRun(snapshot), request, &mut groups).is_ok()
+        groups.len() == GROUPS_TRIED
+            && replay_chunk(OperationTx::DryRun(snapshot), request, &mut groups, &mut KeyPositions::default()).is_ok()
     })
 }
 
 /// Tries `request` as a dry run. Returns the reason if it would fail, or would release no held group.
 fn predict_refusal(snapshot: &dyn Snapshot, request: InOrderReplayRequest<'_>) -> Option<String> {
-    let dry_run_result = groups::select_groups(snapshot, request)
-        .and_then(|mut groups| replay_chunk(OperationTx::DryRun(snapshot), request, &mut groups));
+    let dry_run_result = groups::select_groups(snapshot, request).and_then(|mut groups| {
+        replay_chunk(OperationTx::DryRun(snapshot), request, &mut groups, &mut KeyPositions::default())
+    });
 
     match dry_run_result {
         Ok((report, _)) => {

@@ -13,6 +13,7 @@ use serde_json::{Value as Json, json};
 use super::go_ahead::replay_group;
 use super::groups::is_unresolved;
 use super::key_history::LaneStates;
+use super::key_positions::KeyPositions;
 use super::plan::{RefusedReplay, ReplayPlan, ReplayRefusal, SelectedLetter};
 use super::{InOrderReplayReport, InOrderReplayRequest};
 use crate::StoreError;
@@ -41,6 +42,7 @@ pub struct ReplayOptions<'a> {
 /// The work of one transaction.
 pub(super) struct ChunkState<'a> {
     pub(super) appender: &'a mut ReplayAppender,
+    pub(super) key_positions: &'a mut KeyPositions,
     pub(super) budget: TransactionBudget,
     pub(super) lane_states: LaneStates,
     pub(super) replays: Vec<ReplayedDeadLetter>,
@@ -53,6 +55,7 @@ struct ReplayRun<'a> {
     options: ReplayOptions<'a>,
     plan: ReplayPlan,
     appender: &'a mut ReplayAppender,
+    key_positions: KeyPositions,
     /// Every dead letter before this index is done.
     next_index: usize,
     /// The keys that have got a new event since the plan was made.
@@ -135,8 +138,14 @@ impl Operator {
         let mut earlier_count = 0;
         let mut has_reported = false;
         for plan in plans {
-            let mut run =
-                ReplayRun { options, plan, appender: &mut appender, next_index: 0, changed_keys: HashSet::new() };
+            let mut run = ReplayRun {
+                options,
+                plan,
+                appender: &mut appender,
+                key_positions: KeyPositions::default(),
+                next_index: 0,
+                changed_keys: HashSet::new(),
+            };
             while run.find_next_letter().is_some() {
                 let (report, budget) = self.replay_chunk_of(&mut run)?;
                 let replay_count = u32::try_from(report.replayed.len()).unwrap_or(u32::MAX);
@@ -198,6 +207,7 @@ impl Operator {
 
         let replay_letters = |tx: OperationTx<'_>| {
             let (report, budget) = run.replay_letters(tx, has_lanes)?;
+            self.keep_lanes(has_lanes && run.will_need_lanes_soon());
             let audit_detail = audit_detail(&report, run.options.edit, run.options.out_of_order);
             Ok(((report, budget), audit_detail))
         };
@@ -214,6 +224,12 @@ impl ReplayRun<'_> {
     fn find_next_letter(&mut self) -> Option<SelectedLetter> {
         self.next_index += self.plan.letters[self.next_index..].iter().take_while(|letter| letter.is_done).count();
         self.plan.letters.get(self.next_index).copied()
+    }
+
+    /// Whether a later chunk takes the lanes, and no interval comes before it.
+    fn will_need_lanes_soon(&self) -> bool {
+        let needs_lanes = |index: usize| !self.plan.letters[index].is_done && self.plan.is_rearranged(index);
+        self.options.interval.is_none() && (self.next_index..self.plan.letters.len()).any(needs_lanes)
     }
 
     /// Replays dead letters until the transaction's budget is used up or, unless it `has_lanes`, one needs them.
@@ -233,8 +249,10 @@ impl ReplayRun<'_> {
         self.changed_keys.extend(self.plan.histories.read_new_events(&*tx)?);
 
         let mut appender = std::mem::take(self.appender);
+        let mut key_positions = std::mem::take(&mut self.key_positions);
         let mut chunk = ChunkState {
             appender: &mut appender,
+            key_positions: &mut key_positions,
             budget: TransactionBudget::start(),
             lane_states: LaneStates::default(),
             replays: Vec::new(),
@@ -257,6 +275,7 @@ impl ReplayRun<'_> {
 
         let ChunkState { budget, replays, has_gone_ahead, .. } = chunk;
         *self.appender = appender;
+        self.key_positions = key_positions;
         // The new events are this transaction's own.
         self.plan.histories.read_new_events(&*tx)?;
         Ok((InOrderReplayReport { replayed: replays, put_back: has_gone_ahead }, budget))

@@ -8,6 +8,7 @@ use litepost_core::Event;
 use litepost_core::pipeline::{BlockedGroup, BlockedState};
 
 use super::groups::lane_and_group_of;
+use super::key_positions::KeyPositions;
 use super::{InOrderReplayRequest, recheck_and_add_to_budget, scope_of};
 use crate::admin::BlockedGroupInLane;
 use crate::dead::DeadSummary;
@@ -27,6 +28,7 @@ pub(super) fn is_possible(
     request: InOrderReplayRequest<'_>,
     held_group: &BlockedGroupInLane,
     letters: &[DeadSummary],
+    key_positions: &mut KeyPositions,
 ) -> Result<bool, StoreError> {
     let destination = request.destination;
     let Some(first_letter) = letters.first() else { return Ok(false) };
@@ -41,8 +43,10 @@ pub(super) fn is_possible(
     };
     let scope = scope_of(group);
     let mut group_seqs = BTreeSet::new();
-    for seq in snapshot.positions(destination, &scope, first_letter.seq.prev(), first_held_seq.prev(), u32::MAX)? {
-        group_seqs.extend(snapshot.envelope(seq)?.filter(is_in_group).map(|event| event.seq));
+    for seq in key_positions.find(snapshot, destination, &scope, (first_letter.seq.prev(), first_held_seq.prev()))? {
+        let is_for_destination = |event: &Event| event.only_for.as_deref().is_none_or(|name| name == destination);
+        group_seqs
+            .extend(snapshot.envelope(seq)?.filter(is_for_destination).filter(is_in_group).map(|event| event.seq));
     }
 
     let cursor = cursors::read_lane(snapshot, destination, *lane)?;
