@@ -66,7 +66,8 @@ test("an operator edits a dead letter, sees the difference, and it is delivered"
   assert.equal(place.sql("stock.db", "SELECT count(*) FROM stock WHERE item = 'cups'"), "0");
   await page.getByLabel("Reason (for the audit log)").fill("the count was negative");
   await page.getByRole("button", { name: "Confirm" }).click();
-  await page.getByText("Done. The newest entry is listed first.").waitFor();
+  await page.getByText("Replayed 1 dead letter.").waitFor();
+  await page.goto(`${place.base}/audit`);
   assert.match(await page.locator("tbody tr").first().innerText(), /the count was negative/);
   await until("the edited event arrives", () => place.sql("stock.db", "SELECT n FROM stock WHERE item = 'cups'") === "12");
   assert.deepEqual(errors, []);
@@ -77,7 +78,7 @@ test("before all that match are replayed it is shown which they are, and looking
   const { context, page, errors } = await opened({}, "/dead");
   await page.getByRole("button", { name: "Replay all that match…" }).click();
   await page.getByRole("button", { name: "Confirm" }).waitFor();
-  assert.match(await page.locator("main").innerText(), /\d+ events?/);
+  assert.match(await page.locator("main").innerText(), /This will replay \d+ dead letters?/);
   await inEveryDress(page, "bulk");
   assert.equal(place.sql("shop.db", "SELECT count(*) FROM litepost_dead WHERE replayed_at IS NOT NULL"), "1");
   assert.deepEqual(errors, []);
@@ -90,10 +91,10 @@ test("without a script: all that match are shown first, then discarded", async (
   await page.getByLabel("Key").fill("spoons");
   await page.getByRole("button", { name: "Filter" }).click();
   await page.getByRole("button", { name: "Discard all that match…" }).click();
-  await page.getByText("1 event", { exact: true }).waitFor();
+  await page.getByText("This will discard 1 dead letter.").waitFor();
   assert.equal(place.sql("shop.db", "SELECT count(*) FROM litepost_dead WHERE discarded_at IS NOT NULL"), "0");
   await page.getByRole("button", { name: "Confirm" }).click();
-  await page.getByText("Done.").waitFor();
+  await page.getByText("Discarded 1 dead letter.").waitFor();
   assert.equal(place.sql("shop.db", "SELECT key FROM litepost_dead WHERE discarded_at IS NOT NULL"), "spoons");
   await context.close();
 });
@@ -107,7 +108,7 @@ test("a destination is paused by the keyboard alone, the overview tells it live,
   await page.keyboard.press("Enter");
   await page.getByRole("button", { name: "Confirm" }).focus();
   await page.keyboard.press("Enter");
-  await page.getByText("Done.").waitFor();
+  await page.getByText("Paused delivery.").waitFor();
   const row = watching.page.locator('tr[data-destination="shop.archive"]');
   await row.getByText("paused", { exact: true }).waitFor();
   await page.goto(`${place.base}/destinations/0/shop.archive`);

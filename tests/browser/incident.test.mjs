@@ -88,9 +88,9 @@ test("one group of dead letters is replayed and the other stays", async () => {
     .getByRole("row", { name: /UNIQUE/ })
     .getByRole("button", { name: "Replay group…" })
     .click();
-  await page.getByRole("heading", { name: "1 event" }).waitFor();
+  await page.getByText("This will replay 1 dead letter.").waitFor();
   await page.getByRole("button", { name: "Confirm" }).click();
-  await page.getByText("Done.").waitFor();
+  await page.getByText("Replayed 1 dead letter.").waitFor();
   await until("the replay arrives", () => place.sql("stock.db", "SELECT n FROM stock WHERE item = 'tea'") === "5");
   assert.equal(place.sql("shop.db", "SELECT count(*) FROM litepost_dead WHERE replayed_at IS NULL"), "3");
   assert.deepEqual(errors, []);

@@ -122,7 +122,11 @@ test("a recurring event shows its last run, and runs once more on request", asyn
   await row.getByRole("button", { name: "Run now…" }).click();
   await page.getByRole("heading", { name: "Preview" }).waitFor();
   assert.doesNotMatch(await page.content(), /s3cret/);
+  const sent = page.waitForRequest((request) => request.method() === "POST");
   await page.getByRole("button", { name: "Confirm" }).click();
+  const confirmation = await sent;
+  assert.ok((await page.request.fetch(confirmation)).ok(), "a browser may send a confirmation again");
+  await page.getByRole("link", { name: "View the event" }).click();
   await page.getByRole("heading", { name: "Event 5" }).waitFor();
   await until("it runs again", () => reports().length === 2);
   assert.deepEqual([reports()[1].event.key, reports()[1].event.payload], ["report", { token: "s3cret" }]);

@@ -77,9 +77,10 @@ impl AccessGuard {
         let limited = given.and_then(|_| self.failed.record(client, tokio::time::Instant::now()));
         // Only after a 401 does a browser ask again, so an operator who mistyped must get one.
         let navigating = text(headers.get("sec-fetch-mode")) == Some("navigate");
-        Err(limited
-            .filter(|_| !navigating)
-            .unwrap_or_else(|| ApiError::new(StatusCode::UNAUTHORIZED, "the token is missing or wrong", token.hint())))
+        Err(limited.filter(|_| !navigating).unwrap_or_else(|| {
+            ApiError::new(StatusCode::UNAUTHORIZED, "the token is missing or wrong", token.hint())
+                .on_page(format!("The token is missing or wrong. {}", token.sign_in_advice()))
+        }))
     }
 
     fn require_own_host(&self, host: &str) -> Result<(), ApiError> {

@@ -4,11 +4,11 @@
 
 use std::net::SocketAddr;
 
-use axum::Json;
 use axum::extract::{FromRequestParts, Path, Query};
 use axum::http::StatusCode;
 use axum::http::request::Parts;
 use axum::response::{IntoResponse, Response};
+use axum::{Extension, Json};
 use litepost_core::{Hint, HintScope};
 use litepost_store::StoreError;
 use litepost_store::operations::OperationError;
@@ -54,29 +54,60 @@ impl WebError {
     }
 }
 
-/// Why a request failed.
-#[derive(Debug)]
+/// Why a request failed. A page shows it through [`crate::presentation`].
+#[derive(Clone, Debug)]
 pub(crate) struct ApiError {
     pub(crate) status: StatusCode,
     pub(crate) message: String,
     pub(crate) hint: Hint,
+    pub(crate) cause: ErrorCause,
+    pub(crate) context: Box<ErrorContext>,
+}
+
+/// The causes that callers tell apart.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ErrorCause {
+    /// The outbox does not exist yet.
+    NotCreated,
+    /// A relay has not handed over a lane in time.
+    LaneHeld,
+    Other,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ErrorContext {
     /// That of the outbox that the request is about.
-    pub(crate) scope: Box<HintScope>,
-    /// Whether the cause is that the outbox does not exist yet.
-    pub(crate) is_not_created: bool,
+    pub(crate) scope: HintScope,
+    /// What a page says instead of the message and the hint, if those speak of the API.
+    pub(crate) page_text: Option<String>,
+    /// The page on which the failed action began.
+    pub(crate) back: Option<String>,
 }
 
 impl ApiError {
     pub(crate) fn new(status: StatusCode, message: impl Into<String>, hint: impl Into<Hint>) -> Self {
-        Self { status, message: message.into(), hint: hint.into(), scope: Box::default(), is_not_created: false }
+        Self { status, message: message.into(), hint: hint.into(), cause: ErrorCause::Other, context: Box::default() }
     }
 
-    pub(crate) fn in_scope(self, scope: HintScope) -> Self {
-        Self { scope: Box::new(scope), ..self }
+    pub(crate) fn in_scope(mut self, scope: HintScope) -> Self {
+        self.context.scope = scope;
+        self
+    }
+
+    /// Sets [`ErrorContext::page_text`].
+    pub(crate) fn on_page(mut self, text: impl Into<String>) -> Self {
+        self.context.page_text = Some(text.into());
+        self
     }
 
     pub(crate) fn not_found(message: impl Into<String>) -> Self {
         Self::new(StatusCode::NOT_FOUND, message, "")
+    }
+
+    /// A request that the OpenAPI document rules out.
+    pub(crate) fn malformed(status: StatusCode, message: String) -> Self {
+        Self::new(status, &message, "see /api/openapi.json")
+            .on_page(format!("This address or form is not valid: {message}."))
     }
 }
 
@@ -104,33 +135,49 @@ impl From<StoreError> for ApiError {
             error if error.is_transient() => StatusCode::SERVICE_UNAVAILABLE,
             _ => StatusCode::INTERNAL_SERVER_ERROR,
         };
-        let is_not_created = matches!(error, StoreError::Missing { .. } | StoreError::NotMigrated);
-        Self { is_not_created, ..Self::new(status, error.to_string(), error.hint()) }
+        let cause = match error {
+            StoreError::Missing { .. } | StoreError::NotMigrated => ErrorCause::NotCreated,
+            StoreError::LaneHeld { .. } => ErrorCause::LaneHeld,
+            _ => ErrorCause::Other,
+        };
+        Self { cause, ..Self::new(status, error.to_string(), error.hint()) }
     }
 }
 
 impl From<OperationError> for ApiError {
     fn from(error: OperationError) -> Self {
         let message = error.to_string();
-        let (status, hint) = match error {
-            OperationError::Store(error) => return error.into(),
-            OperationError::NoDeadLetters => (StatusCode::BAD_REQUEST, "give ids, a filter, or \"all\": true"),
-            OperationError::NoEvents => {
-                (StatusCode::BAD_REQUEST, "give seqs, a topic, a key, a type, or \"all\": true")
+        let bad_request =
+            |hint: &str, page_text: &str| Self::new(StatusCode::BAD_REQUEST, &message, hint).on_page(page_text);
+        match error {
+            OperationError::Store(error) => error.into(),
+            OperationError::NoDeadLetters => {
+                bad_request("give ids, a filter, or \"all\": true", "No dead letter is selected. Tick at least one.")
             }
-            OperationError::ConflictingSelection | OperationError::InvalidHeaders => (StatusCode::BAD_REQUEST, ""),
-            OperationError::Unchanged => (StatusCode::BAD_REQUEST, "use dead/replay to send it unchanged"),
-            OperationError::UnknownDeadLetter(_) => (StatusCode::NOT_FOUND, ""),
-            OperationError::NotACopy => (StatusCode::CONFLICT, "if it was restored in place, add \"in_place\": true"),
-        };
-        Self::new(status, message, hint)
+            OperationError::NoEvents => bad_request(
+                "give seqs, a topic, a key, a type, or \"all\": true",
+                "No event is selected. Enter positions, a topic, a key or a type.",
+            ),
+            OperationError::ConflictingSelection => {
+                bad_request("", "Enter either the positions of events, or a topic, a key or a type.")
+            }
+            OperationError::InvalidHeaders => bad_request("", "The headers must be a JSON object."),
+            OperationError::Unchanged => bad_request(
+                "use dead/replay to send it unchanged",
+                "Nothing was changed. To send the event as it is, choose \"Replay unchanged\".",
+            ),
+            OperationError::UnknownDeadLetter(_) => Self::not_found(message),
+            OperationError::NotACopy => {
+                Self::new(StatusCode::CONFLICT, message, "if it was restored in place, add \"in_place\": true")
+            }
+        }
     }
 }
 
 impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
-        let body = serde_json::json!({ "error": self.message, "hint": self.hint.render(&self.scope) });
-        (self.status, Json(body)).into_response()
+        let body = serde_json::json!({ "error": self.message, "hint": self.hint.render(&self.context.scope) });
+        (self.status, Extension(self), Json(body)).into_response()
     }
 }
 
@@ -143,7 +190,7 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequestParts<S> for QueryParams<T>
     async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, ApiError> {
         match Query::from_request_parts(parts, state).await {
             Ok(Query(query)) => Ok(Self(query)),
-            Err(error) => Err(ApiError::new(error.status(), error.body_text(), "see /api/openapi.json")),
+            Err(error) => Err(ApiError::malformed(error.status(), error.body_text())),
         }
     }
 }
@@ -157,7 +204,7 @@ impl<T: DeserializeOwned + Send, S: Send + Sync> FromRequestParts<S> for PathPar
     async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, ApiError> {
         match Path::from_request_parts(parts, state).await {
             Ok(Path(place)) => Ok(Self(place)),
-            Err(error) => Err(ApiError::new(error.status(), error.body_text(), "see /api/openapi.json")),
+            Err(error) => Err(ApiError::malformed(error.status(), error.body_text())),
         }
     }
 }

@@ -5,7 +5,7 @@
 
 use axum::body::{Body, to_bytes};
 use axum::extract::Request;
-use axum::http::{HeaderValue, StatusCode, header};
+use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
 
@@ -23,9 +23,7 @@ pub(crate) async fn make_relative(request: Request, next: Next) -> Response {
         parts.headers.insert(header::LOCATION, relative_target);
     }
 
-    let is_html =
-        parts.headers.get(header::CONTENT_TYPE).is_some_and(|value| value.as_bytes().starts_with(b"text/html"));
-    if !is_html {
+    if !is_html(&parts.headers) {
         return Response::from_parts(parts, body);
     }
 
@@ -36,4 +34,8 @@ pub(crate) async fn make_relative(request: Request, next: Next) -> Response {
         .replace("action=\"/", &format!("action=\"{path_to_root}"));
     parts.headers.remove(header::CONTENT_LENGTH);
     Response::from_parts(parts, Body::from(page))
+}
+
+pub(crate) fn is_html(headers: &HeaderMap) -> bool {
+    headers.get(header::CONTENT_TYPE).is_some_and(|value| value.as_bytes().starts_with(b"text/html"))
 }

@@ -10,7 +10,7 @@ use axum::routing::get;
 use axum::{Extension, Json, Router};
 use litepost_core::Seq;
 use litepost_store::browse::{
-    self, DeadSelection, ListPage, UnroutedListEntry, WaitReason, WaitingEvent, WaitingListPosition,
+    self, DeadSelection, ListPage, UnroutedListEntry, WaitReason, WaitingEvent, WaitingList, WaitingListPosition,
 };
 use litepost_store::dead::DeadFilter;
 use litepost_store::operations::AuditEntry;
@@ -47,8 +47,9 @@ pub(crate) struct WaitingQuery {
     pub(crate) destination: String,
     pub(crate) cursor: String,
     pub(crate) limit: Option<u32>,
-    /// Set by the redirect after "Retry now".
-    pub(crate) done: bool,
+    /// Only the page of scheduled events has this filter.
+    #[serde(skip)]
+    pub(crate) kind: String,
 }
 
 impl WaitingQuery {
@@ -65,6 +66,7 @@ impl WaitingQuery {
         };
         let start_after = start_after.ok_or_else(|| {
             ApiError::new(StatusCode::BAD_REQUEST, "the cursor is not valid", "pass next_cursor of the previous page")
+                .on_page("This page of the list does not exist.")
         })?;
 
         // `warnings` reports an unknown destination only for an empty list, so claim that there are no rows.
@@ -74,7 +76,7 @@ impl WaitingQuery {
             return Err(ApiError::not_found(warning));
         }
 
-        let destination = non_empty(&self.destination);
+        let (destination, kind) = (non_empty(&self.destination), non_empty(&self.kind));
         let limit = self.limit.unwrap_or(DEFAULT_LIMIT).clamp(1, LIMIT_MAX);
         admin
             .read(self.file, move |snapshot| {
@@ -84,7 +86,9 @@ impl WaitingQuery {
                 {
                     return Err(litepost_store::StoreError::UnknownDestination { destination: name.as_str().into() });
                 }
-                browse::waiting(snapshot, wait_reason, destination.as_deref(), &start_after, limit)
+                let list =
+                    WaitingList { kind: kind.as_deref(), ..WaitingList::new(wait_reason, destination.as_deref()) };
+                browse::waiting(snapshot, list, &start_after, limit)
             })
             .await
     }

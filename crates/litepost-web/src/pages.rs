@@ -5,23 +5,27 @@
 
 mod attention;
 mod audit;
+mod blocked;
 mod charts;
 mod code_spans;
 mod dead;
 mod dead_letter;
 mod destination;
+mod event;
 mod events;
+pub(crate) mod failure;
 mod job;
 mod overview;
 pub(crate) mod parts;
 mod payload;
 mod recurring;
 mod replicas;
-mod running;
+pub(crate) mod running;
+mod scheduled;
 mod sources;
 mod types;
 mod unrouted;
-mod waiting;
+mod waiting_list;
 
 use std::sync::Arc;
 
@@ -35,16 +39,21 @@ use litepost_store::lanes::describe_holder;
 use litepost_store::text;
 use litepost_store::text::age;
 use litepost_store::text::size;
-use maud::{DOCTYPE, Markup, html};
+use maud::{DOCTYPE, Markup, PreEscaped, html};
 
 use crate::auth::csrf;
-use crate::error::ApiError;
+use crate::named_outbox::NamedOutbox;
 use crate::state::AdminState;
 
 const STYLE: &str = include_str!("assets/style.css");
 const SCRIPT: &str = include_str!("assets/app.js");
 /// Characters of an error, of headers or of another value on a detail page.
 const FACT_CHARACTERS_MAX: usize = 8_000;
+
+/// [`crate::presentation`] gives this field of a form the address of its page.
+pub(crate) const BACK_FIELD: &str = r#"<input type="hidden" name="back">"#;
+/// It replaces this with what the last action has done.
+pub(crate) const NOTICE_PLACE: &str = "<!--notice-->";
 
 /// The pages in the order of the navigation.
 const PAGES: [(&str, &str); 9] = [
@@ -63,16 +72,17 @@ pub(crate) fn routes() -> Router<Arc<AdminState>> {
     Router::new()
         .route("/", get(overview::overview))
         .route("/unrouted", get(unrouted::unrouted))
-        .merge(waiting::routes())
+        .route("/blocked", get(blocked::blocked_page))
+        .route("/scheduled", get(scheduled::scheduled_page))
+        .route("/events", get(events::events_page))
+        .route("/events/{file}/{seq}", get(event::event_page))
         .merge(payload::routes())
         .merge(dead_letter::routes())
-        .merge(events::routes())
         .merge(dead::routes())
         .merge(destination::routes())
         .merge(audit::routes())
         .route("/leases", get(leases))
         .route("/config", get(config))
-        .route("/assets/style.css", get(|| async { asset("text/css; charset=utf-8", STYLE) }))
         .route("/assets/app.js", get(|| async { asset("text/javascript; charset=utf-8", SCRIPT) }))
 }
 
@@ -80,28 +90,8 @@ fn asset(kind: &'static str, text: &'static str) -> ([(HeaderName, &'static str)
     ([(header::CONTENT_TYPE, kind)], text)
 }
 
-pub(crate) struct ErrorPage(ApiError);
-
-impl From<ApiError> for ErrorPage {
-    fn from(refusal: ApiError) -> Self {
-        Self(refusal)
-    }
-}
-
-impl IntoResponse for ErrorPage {
-    fn into_response(self) -> axum::response::Response {
-        let found = self.0.status != axum::http::StatusCode::NOT_FOUND;
-        let title = if found { "Request failed" } else { "Not found" };
-        let body = page(
-            "",
-            title,
-            &html! {
-                p role="alert" class="notice bad" { (self.0.message) }
-                @if !self.0.hint.is_empty() { p { (code_spans::render_with_code(&self.0.hint, &self.0.scope)) } }
-            },
-        );
-        (self.0.status, body).into_response()
-    }
+pub(crate) async fn stylesheet() -> impl IntoResponse {
+    asset("text/css; charset=utf-8", STYLE)
 }
 
 pub(crate) fn page(path: &str, title: &str, body: &Markup) -> Markup {
@@ -126,7 +116,7 @@ pub(crate) fn page(path: &str, title: &str, body: &Markup) -> Markup {
                         }
                     }
                 }
-                main id="main" { h1 { (title) } div id="offline" role="alert" {} (body) }
+                main id="main" { h1 { (title) } div id="offline" role="alert" {} (PreEscaped(NOTICE_PLACE)) (body) }
                 script src="/assets/app.js" defer {}
             }
         }
@@ -140,6 +130,7 @@ async fn leases(State(admin): State<Arc<AdminState>>) -> Markup {
         "/leases",
         "Leases",
         &html! {
+            (parts::unreadable_outboxes(&files))
             div class="scroll" tabindex="0" role="region" aria-label="Leases" {
                 table {
                     thead { tr {
@@ -148,9 +139,9 @@ async fn leases(State(admin): State<Arc<AdminState>>) -> Markup {
                         th scope="col" class="number" { "Last settled" }
                     } }
                     tbody {
-                        @for found in files.iter().filter_map(|file| file.status.as_ref()).flat_map(|status| &status.destinations) {
+                        @for (file, found) in files.iter().flat_map(|file| file.destinations().map(move |found| (file, found))) {
                             @for lane in &found.lanes { tr {
-                                th scope="row" { (found.destination) } td class="number" { (lane.lane) }
+                                th scope="row" { (file.label(&found.destination)) } td class="number" { (lane.lane) }
                                 td { (lane.holder.as_deref().map(describe_holder).or_else(|| lane.owner.clone()).unwrap_or_else(|| "nobody".to_owned())) }
                                 td class="number" { (lane.token) } td class="number" { (lane.acked) }
                                 td class="number" { (age(now - lane.updated_at.0)) " ago" }
@@ -174,25 +165,33 @@ async fn config(State(admin): State<Arc<AdminState>>) -> Markup {
     )
 }
 
-/// Which file, when there are several.
-fn files(admin: &AdminState, chosen: usize) -> Markup {
+/// Chooses an outbox, if there are several.
+fn files(admin: &AdminState, chosen: &NamedOutbox) -> Markup {
+    outbox_choice(admin, Some(chosen), /* offers_all */ false)
+}
+
+fn outbox_choice(admin: &AdminState, chosen: Option<&NamedOutbox>, offers_all: bool) -> Markup {
     let sources = admin.shown.sources();
     html! {
         @if sources.len() > 1 {
-            label { "File " select name="file" {
+            label { "Outbox " select name="file" {
+                @if offers_all { option value="" { "all" } }
                 @for (index, source) in sources.iter().enumerate() {
-                    option value=(index) selected[index == chosen] { (source.location) }
+                    option value=(source.location) selected[chosen.is_some_and(|chosen| chosen.index == index)] { (source.location) }
                 }
             } }
-        }
+        } @else if let Some(chosen) = chosen { input type="hidden" name="file" value=(chosen.name); }
     }
 }
 
-/// A choice among the destinations of one file.
-fn destinations(admin: &AdminState, file: usize, chosen: &str) -> Markup {
+/// Chooses among the destinations of one outbox, or of all.
+fn destinations(admin: &AdminState, outbox: Option<&NamedOutbox>, chosen: &str) -> Markup {
     let sources = admin.shown.sources();
-    let mut names: Vec<&str> =
-        sources.get(file).iter().flat_map(|source| &source.destinations).map(|name| &**name).collect();
+    let shown_sources =
+        sources.iter().enumerate().filter(|(index, _)| outbox.is_none_or(|outbox| outbox.index == *index));
+    let mut names: Vec<&str> = shown_sources.flat_map(|(_, source)| &source.destinations).map(|name| &**name).collect();
+    names.sort_unstable();
+    names.dedup();
     if !chosen.is_empty() && !names.contains(&chosen) {
         names.push(chosen);
     }
@@ -206,9 +205,19 @@ fn destinations(admin: &AdminState, file: usize, chosen: &str) -> Markup {
 
 /// A form that requests an operation: it leads to a page that shows what would be done.
 fn operation_form(name: &str, hidden: &[(&str, &str)], fields: &Markup, button: &str) -> Markup {
+    post_form(&format!("/act/{name}"), hidden, fields, button)
+}
+
+/// A form that runs an operation at once, without a preview.
+fn confirmed_form(name: &str, hidden: &[(&str, &str)], button: &str) -> Markup {
+    post_form(&crate::forms::new_confirmation_url(name), &[hidden, &[("confirmed", "yes")]].concat(), &html! {}, button)
+}
+
+fn post_form(action: &str, hidden: &[(&str, &str)], fields: &Markup, button: &str) -> Markup {
     html! {
-        form method="post" action={ "/act/" (name) } {
+        form method="post" action=(action) {
             input type="hidden" name="csrf" value=(csrf());
+            (PreEscaped(BACK_FIELD))
             @for (name, value) in hidden { input type="hidden" name=(name) value=(value); }
             (fields)
             button type="submit" { (button) }

@@ -10,7 +10,7 @@ use litepost_store::operations::{Operation, OperationScope, PauseExtent, nothing
 use serde_json::{Value, json};
 
 use crate::act::perform;
-use crate::error::ApiError;
+use crate::error::{ApiError, ErrorCause};
 use crate::files::only_file;
 use crate::operations::{OperationRequest, OperationRoute};
 use crate::state::AdminState;
@@ -112,7 +112,7 @@ impl SharedAction {
                 }
                 Ok(response) => successes.push(response),
                 // A file without tables inherits the pauses when a relay opens it.
-                Err(error) if error.is_not_created => skip_reason = skip_reason.or(Some(error)),
+                Err(error) if error.cause == ErrorCause::NotCreated => skip_reason = skip_reason.or(Some(error)),
                 Err(error) => failures.push((outboxes[file].location.to_string(), error)),
             }
         }
@@ -123,6 +123,9 @@ impl SharedAction {
         let mut summary = json!({ "dry_run": self.request.dry_run, "files": successes.len() });
         if matches!(self.operation, Operation::Pause { .. }) {
             summary["paused"] = successes.iter().any(|response| response["paused"] == true).into();
+            if successes.iter().any(|response| response["still_running"] == true) {
+                summary["still_running"] = true.into();
+            }
         } else {
             let sum =
                 |name: &str| successes.iter().filter_map(|response| response["resumed"][name].as_i64()).sum::<i64>();

@@ -56,7 +56,8 @@ pub(crate) fn extra_occurrence(
             StatusCode::NOT_FOUND,
             format!("there is no recurring event {name:?}"),
             "write APP.NAME; /api/recurring lists them",
-        ));
+        )
+        .on_page(format!("The configuration no longer has the recurring event {name}.")));
     }
 
     let index = match named_file.filter(|index| matches.contains_key(index)) {

@@ -11,9 +11,11 @@ use litepost_store::clock::{mono, wall};
 use litepost_store::lanes::{HolderInfo, describe_holder, holder_is_gone};
 use litepost_store::operations::DeliveryHistory;
 use litepost_store::status::DestinationStatus;
+use litepost_store::text::age;
 use serde_json::{Value, json};
 
 use crate::config_view::ConfigView;
+use crate::pages::parts::clip;
 use crate::state::AdminState;
 
 /// The calls at one moment, longest first, each with the index of its outbox.
@@ -24,9 +26,14 @@ pub(crate) struct RunningCalls {
 impl RunningCalls {
     /// Captures this process's running calls that belong to the configured outboxes.
     pub(crate) fn capture(config: &ConfigView) -> Self {
+        let calls = running_calls();
+        if calls.is_empty() {
+            return Self { calls: Vec::new() };
+        }
+
         let index_by_store_id: HashMap<String, usize> =
             config.sources().iter().map(|outbox| outbox.store().id()).zip(0..).collect();
-        let calls = running_calls().into_iter().filter_map(|call| {
+        let calls = calls.into_iter().filter_map(|call| {
             let file_index = *index_by_store_id.get(&*call.outbox)?;
             Some((file_index, call))
         });
@@ -35,10 +42,13 @@ impl RunningCalls {
 
     /// The calls to `destination` from the outbox at `file_index`.
     pub(crate) fn calls_to(&self, file_index: usize, destination: &str) -> impl Iterator<Item = &RunningCall> {
-        self.calls
-            .iter()
-            .filter(move |(call_file_index, call)| *call_file_index == file_index && *call.destination == *destination)
-            .map(|(_, call)| call)
+        self.calls_in(file_index, Some(destination))
+    }
+
+    /// The calls from the outbox at `file_index`, to one destination or to all.
+    pub(crate) fn calls_in(&self, file_index: usize, destination: Option<&str>) -> impl Iterator<Item = &RunningCall> {
+        let calls = self.calls.iter().filter(move |(index, _)| *index == file_index).map(|(_, call)| call);
+        calls.filter(move |call| destination.is_none_or(|name| *call.destination == *name))
     }
 
     /// Replaces the stored state of the event at `seq` at each destination where it is running.
@@ -59,6 +69,12 @@ impl RunningCalls {
         }
         histories
     }
+}
+
+/// Such as "event 7 (export) has been running for 2 min".
+pub(crate) fn describe_call(call: &RunningCall) -> String {
+    let kind = if call.event.kind.is_empty() { String::new() } else { format!(" ({})", clip(&call.event.kind)) };
+    format!("event {}{kind} has been running for {}", call.event.seq, age(mono().since(call.started)))
 }
 
 /// The other relays that hold lanes of the destination.

@@ -26,6 +26,7 @@ use serde::Serialize;
 use crate::config_view::ConfigView;
 use crate::error::ApiError;
 use crate::metrics::MetricsRecorder;
+use crate::named_outbox::NamedOutbox;
 use crate::readings::OutboxReading;
 use crate::token::AccessToken;
 
@@ -155,6 +156,8 @@ pub(crate) struct ReplicaStatus {
 #[derive(Clone, Debug, Default, Serialize)]
 pub(crate) struct OutboxStatus {
     pub(crate) database: String,
+    #[serde(skip)]
+    pub(crate) named: NamedOutbox,
     #[serde(flatten)]
     pub(crate) status: Option<FileStatus>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -231,6 +234,24 @@ impl OutboxStatus {
 
     pub(crate) fn blocked_counts(&self, destination: &str) -> BlockedCounts {
         self.blocked_counts.get(destination).copied().unwrap_or_default()
+    }
+
+    /// Fails if the outbox cannot be read, with its name and the error.
+    pub(crate) fn require_readable(&self) -> Result<(), ApiError> {
+        match self.error.as_ref().filter(|_| self.status.is_none()) {
+            Some(error) => {
+                Err(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, error, "").in_scope(self.hint_scope.clone()))
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// Adds up a number of one destination, or of all if its name is empty.
+    pub(crate) fn sum(&self, destination: &str, number_of: fn(&DestinationStatus) -> i64) -> i64 {
+        self.destinations()
+            .filter(|found| destination.is_empty() || found.destination == destination)
+            .map(number_of)
+            .sum()
     }
 
     /// The name of a destination in messages, with this file if that is one of many.
@@ -334,6 +355,7 @@ fn read_status(
     let replicas = source.routing.iter().filter(|routing| routing.topics.is_internal());
     let mut looked = OutboxStatus {
         database: source.location.to_string(),
+        named: NamedOutbox::at(&shown.sources(), index),
         freshness_ms: Arc::clone(&source.freshness_ms),
         replicated_by: replicas.map(|routing| routing.destination.clone()).collect(),
         is_tenant: source.is_tenant,

@@ -50,6 +50,18 @@ impl AccessToken {
         self.secret.as_bytes().ct_eq(given).into()
     }
 
+    /// What a person without the token should do.
+    pub(crate) fn sign_in_advice(&self) -> String {
+        const DIALOG: &str = "Reload this page, and sign in with any user name and the token as the password.";
+        match &self.origin {
+            TokenOrigin::Configured => DIALOG.to_owned(),
+            TokenOrigin::Generated { file: Some(file) } => format!("{DIALOG} The token is in {}", file.display()),
+            TokenOrigin::Generated { file: None } => {
+                "Open the link that the relay has printed, or restart it with LITEPOST_ADMIN_TOKEN.".to_owned()
+            }
+        }
+    }
+
     /// What a client without the token should do.
     pub(crate) fn hint(&self) -> String {
         const HEADER: &str = "send Authorization: Bearer TOKEN";

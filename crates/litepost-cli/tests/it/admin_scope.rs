@@ -54,7 +54,7 @@ fn submit_form(relay: &mut Relay, path: &str, heading: &str, entered_fields: &st
     let action = form.split_once("/act/").unwrap().1.split_once('"').unwrap().0;
     let hidden_fields = form.split("type=\"hidden\" name=\"").skip(1).map(|input| {
         let (name, rest) = input.split_once("\" value=\"").unwrap();
-        format!("{name}={}", rest.split_once('"').unwrap().0)
+        format!("{name}={}", rest.split_once('"').unwrap().0.replace("&amp;", "%26"))
     });
     let body = hidden_fields.chain([entered_fields.to_owned()]).collect::<Vec<_>>().join("&");
     relay.request("POST", &format!("/act/{action}"), &body)

@@ -1,5 +1,6 @@
 //! What an operator sees of each job by its name, which is its event's type. The scenarios run on both stores.
 
+mod beside_relay;
 mod counts;
 mod lists;
 mod metrics;

@@ -168,7 +168,7 @@ fn a_message_about_one_file_names_it() {
     let mut relay = tenants.start(&[]);
     relay.until("/ready names the file", |relay| relay.get("/ready").1.contains("shop.hook (tenants/8.db): "));
     assert!(relay.get("/").1.contains("shop.hook (tenants/7.db): the destination has 1 dead letter"));
-    assert!(relay.get("/dead").1.contains("tenants/7.db</a>: 1 dead letter"));
+    assert!(relay.get("/dead").1.contains("<h1>Dead letters (tenants/7.db)</h1>"));
     assert!(!relay.log().contains("\"delivering\""));
 }
 

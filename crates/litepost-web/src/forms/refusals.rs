@@ -3,10 +3,13 @@
 use maud::{Markup, html};
 use serde_json::Value;
 
-use super::{FormFields, SHOWN, plain};
-use crate::auth::csrf;
+use super::fields::FormFields;
+use super::preview::hidden_fields;
 use crate::operations::OperationRoute;
-use crate::pages::parts::format_count;
+use crate::pages::parts::{clip, format_count};
+
+/// Dead letters that are listed.
+const SHOWN: usize = 20;
 
 /// Lists the refused dead letters of `answer`, and offers a preview of the request in `fields` out of order.
 pub(super) fn render(route: &OperationRoute, fields: &FormFields, answer: &Value) -> Markup {
@@ -17,14 +20,13 @@ pub(super) fn render(route: &OperationRoute, fields: &FormFields, answer: &Value
         div class="notice warn" {
             p { "To keep the order of each key, this leaves " (format_count(count, "dead letter")) " open." }
             ul { @for refusal in refusals.iter().take(SHOWN) { li {
-                "Dead letter " (plain(&refusal["dead_id"]))
-                @if refusal["key"].is_string() { " (key " (plain(&refusal["key"])) ")" }
-                ": " (plain(&refusal["message"]))
+                "Dead letter " (refusal["dead_id"])
+                @if let Some(key) = refusal["key"].as_str() { " (key " (clip(key)) ")" }
+                ": " (clip(refusal["message"].as_str().unwrap_or_default()))
             } } }
             form method="post" action={ "/act/" (route.name) } {
-                input type="hidden" name="csrf" value=(csrf());
                 input type="hidden" name="out_of_order" value="true";
-                @for (name, value) in fields { input type="hidden" name=(name) value=(value); }
+                (hidden_fields(fields))
                 p { "Out of order, an older event can overwrite newer data." }
                 button type="submit" { "Replay out of order…" }
             }

@@ -6,10 +6,13 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use litepost_core::Seq;
 use litepost_store::StoredValue;
 use litepost_store::dead::DeadFilter;
-use litepost_store::operations::{DeadLetters, NewBody, OperationScope, PauseExtent, RecurringOccurrence, RewindTo};
+use litepost_store::operations::{
+    DeadLetters, NewBody, OperationScope, PauseExtent, RecurringOccurrence, RewindTo, SkipTiming,
+};
 use serde::Deserialize;
 use serde_json::Value;
 
+use crate::act::WaitDeadline;
 use crate::error::ApiError;
 use crate::events::time;
 use crate::files::FileName;
@@ -63,12 +66,18 @@ pub(crate) struct OperationRequest {
     pub(crate) out_of_order: bool,
     pub(crate) older_than_ms: i64,
     pub(crate) seqs: Vec<i64>,
+    /// Only the dashboard tells due events from scheduled ones.
+    #[serde(skip)]
+    pub(crate) timing: Option<SkipTiming>,
     pub(crate) up_to: Option<i64>,
     pub(crate) seq: Option<i64>,
     #[serde(deserialize_with = "time_text")]
     pub(crate) time: Option<String>,
     pub(crate) reapply: bool,
     pub(crate) wait_ms: Option<u64>,
+    /// Replaces `wait_ms` in the dashboard, where a person decides how long to wait.
+    #[serde(skip)]
+    pub(crate) deadline: Option<WaitDeadline>,
     pub(crate) force: bool,
     pub(crate) in_place: bool,
     pub(crate) name: Option<String>,
@@ -149,7 +158,8 @@ impl OperationRequest {
             (Some(seq), None) => Ok(RewindTo::Seq(Seq(seq))),
             (None, Some(Ok(Some(target_time)))) => Ok(RewindTo::Time(target_time)),
             (None, Some(Err(message))) => Err(bad_request(&message, NO_HINT)),
-            _ => Err(bad_request("no position to rewind to", "give seq, or time")),
+            _ => Err(bad_request("no position to rewind to", "give seq, or time")
+                .on_page("Enter either an event or a time to rewind to.")),
         }
     }
 

@@ -13,7 +13,7 @@ use maud::{Markup, html};
 
 use super::FACT_CHARACTERS_MAX;
 use super::code_spans::{render_with_code, render_with_commands};
-use super::parts::{clip, destination_url, format_count, format_number, outbox_url};
+use super::parts::{clip, format_count, format_number};
 use crate::state::{AdminState, OutboxStatus};
 use crate::types::ROWS_READ_MAX;
 
@@ -90,7 +90,7 @@ pub(super) async fn name_types(admin: &AdminState, problems: &mut [AttentionItem
 }
 
 /// The problems of one outbox file and its destinations.
-pub(super) fn outbox_problems(file_index: usize, outbox: &OutboxStatus, freshness_ms: i64) -> Vec<AttentionItem> {
+pub(super) fn outbox_problems(outbox: &OutboxStatus, freshness_ms: i64) -> Vec<AttentionItem> {
     let mut problems = Vec::new();
     if let Some(error) = &outbox.error {
         let title = format!("{} cannot be read", outbox.database);
@@ -116,7 +116,7 @@ pub(super) fn outbox_problems(file_index: usize, outbox: &OutboxStatus, freshnes
     }
 
     for destination in outbox.destinations() {
-        problems.extend(destination_problems(file_index, outbox, destination, freshness_ms));
+        problems.extend(destination_problems(outbox, destination, freshness_ms));
     }
 
     if let Some(summary) = outbox.set_aside.as_ref().filter(|summary| !summary.unrouted.is_empty()) {
@@ -129,7 +129,7 @@ pub(super) fn outbox_problems(file_index: usize, outbox: &OutboxStatus, freshnes
                 "No destination takes: " (clip(&topics.join(", ")))
                 @if unlisted_count > 0 { " and " (unlisted_count) " more" }
             }],
-            action: Some(("View unrouted events", outbox_url("/unrouted", file_index, &[]))),
+            action: Some(("View unrouted events", outbox.named.url("/unrouted", &[]))),
             failed_events: None,
         });
     }
@@ -139,13 +139,12 @@ pub(super) fn outbox_problems(file_index: usize, outbox: &OutboxStatus, freshnes
 /// The problems of one destination, each with a link to the page that helps. `freshness_ms` is the default for how long
 /// an event may be pending.
 pub(super) fn destination_problems(
-    file_index: usize,
     outbox: &OutboxStatus,
     destination: &DestinationStatus,
     freshness_ms: i64,
 ) -> Vec<AttentionItem> {
     let name = destination.destination.as_str();
-    let link_to_list = |text, path| Some((text, outbox_url(path, file_index, &[("destination", name)])));
+    let link_to_list = |text, path| Some((text, outbox.named.url(path, &[("destination", name)])));
     let has_only_keys = outbox.blocked_counts(name).has_only_keys();
 
     let to_item = |finding: HealthFinding| {
@@ -156,7 +155,7 @@ pub(super) fn destination_problems(
             "held" | "rejected" => link_to_list("View blocked events", "/blocked"),
             "dead_letters" => link_to_list("View dead letters", "/dead"),
             "no_relay" | "silent_relay" => Some(("View leases", "/leases".to_owned())),
-            _ => Some(("Open destination", destination_url(file_index, name))),
+            _ => Some(("Open destination", outbox.named.destination_url(name))),
         };
         AttentionItem {
             impact: Impact::of(&finding),
@@ -164,7 +163,7 @@ pub(super) fn destination_problems(
             details: render_details(&finding, &outbox.hint_scope),
             action,
             failed_events: matches!(finding.kind, "rejected" | "dead_letters").then(|| FailedEvents {
-                file_index,
+                file_index: outbox.named.index,
                 destination: name.to_owned(),
                 are_dead: finding.kind == "dead_letters",
             }),

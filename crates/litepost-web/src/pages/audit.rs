@@ -3,13 +3,15 @@
 use std::sync::Arc;
 
 use axum::Router;
-use axum::extract::{Query as Asked, State};
+use axum::extract::State;
 use axum::routing::get;
 use maud::{Markup, html};
 use serde::Deserialize;
 
 use super::parts::{clip, notices};
-use super::{ErrorPage, field, files, page, when};
+use super::{field, files, page, when};
+use crate::error::ApiError;
+use crate::files::PageQuery;
 use crate::lists::AuditTail;
 use crate::selectors::ListFilter;
 use crate::state::AdminState;
@@ -24,22 +26,23 @@ pub(super) fn routes() -> Router<Arc<AdminState>> {
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 struct AuditPageQuery {
-    file: usize,
     destination: String,
-    /// Set by the redirect after an operation.
-    done: bool,
 }
 
-async fn audit(State(admin): State<Arc<AdminState>>, Asked(query): Asked<AuditPageQuery>) -> Result<Markup, ErrorPage> {
-    let AuditTail { entries, has_more } = AuditTail::read(&admin, query.file, &query.destination, PAGE).await?;
-    let warnings = ListFilter::Destination(query.destination.clone()).warnings(&admin, query.file, entries.len()).await;
+async fn audit(
+    State(admin): State<Arc<AdminState>>,
+    PageQuery(outbox, query): PageQuery<AuditPageQuery>,
+) -> Result<Markup, ApiError> {
+    let outbox = outbox.unwrap_or_else(|| admin.outbox(0));
+    let AuditTail { entries, has_more } = AuditTail::read(&admin, outbox.index, &query.destination, PAGE).await?;
+    let warnings =
+        ListFilter::Destination(query.destination.clone()).warnings(&admin, outbox.index, entries.len()).await;
     Ok(page(
         "/audit",
-        "Audit log",
+        &outbox.title("Audit log"),
         &html! {
-            @if query.done { p role="status" class="notice good" { "Done. The newest entry is listed first." } }
             form method="get" role="search" aria-label="Filter the audit log" {
-                (files(&admin, query.file))
+                (files(&admin, &outbox))
                 (field("destination", "Destination", &query.destination, "text"))
                 button type="submit" { "Filter" }
             }

@@ -5,27 +5,29 @@
 use std::sync::Arc;
 
 use axum::Router;
-use axum::extract::{Query as Asked, State};
+use axum::extract::State;
 use axum::http::StatusCode;
 use axum::routing::get;
 use litepost_store::Snapshot;
 use litepost_store::browse::{DeadGroup, DeadGroups, DeadSelection, EventPreview};
 use litepost_store::dead::{DeadFilter, DeadSummary};
-use maud::{Markup, html};
+use maud::{Markup, PreEscaped, html};
 use serde::Deserialize;
 
 use super::dead_letter::is_resolved;
 use super::parts::{
-    HtmlTable, badge, event_summary, format_count, format_number, notices, outbox_url, pager, relative_time,
+    HtmlTable, badge, event_summary, format_count, format_number, notices, outbox_links, pager, relative_time,
     text_or_dash,
 };
-use super::{ErrorPage, destinations, field, files, operation_form, page};
+use super::{BACK_FIELD, destinations, field, files, operation_form, page};
 use crate::auth::csrf;
 use crate::error::ApiError;
 use crate::events::time;
+use crate::files::PageQuery;
+use crate::named_outbox::NamedOutbox;
 use crate::operations::LIMIT_MAX;
 use crate::selectors::ListFilter;
-use crate::state::AdminState;
+use crate::state::{AdminState, OutboxStatus};
 
 /// Letters of one page.
 const PAGE: u32 = 50;
@@ -51,7 +53,8 @@ pub(super) fn routes() -> Router<Arc<AdminState>> {
 #[derive(Clone, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 struct DeadPageQuery {
-    file: usize,
+    #[serde(skip)]
+    outbox: NamedOutbox,
     destination: String,
     topic: String,
     key: String,
@@ -64,9 +67,6 @@ struct DeadPageQuery {
     done: String,
     same_error_as: Option<i64>,
     before: Option<i64>,
-    /// Accepted for old links; the list now starts at the newest dead letter.
-    #[serde(rename = "after")]
-    _after: i64,
 }
 
 impl DeadPageQuery {
@@ -90,7 +90,7 @@ impl DeadPageQuery {
         let [group, before] = [same_error_as, before].map(|id| id.map_or_default(|id| id.to_string()));
         let mut fields = self.fields();
         fields.extend([("done", self.done.as_str()), ("same_error_as", group.as_str()), ("before", before.as_str())]);
-        outbox_url("/dead", self.file, &fields)
+        self.outbox.url("/dead", &fields)
     }
 
     fn filter(&self) -> Result<DeadFilter, ApiError> {
@@ -112,10 +112,20 @@ impl DeadPageQuery {
     }
 }
 
-async fn dead(State(admin): State<Arc<AdminState>>, Asked(query): Asked<DeadPageQuery>) -> Result<Markup, ErrorPage> {
+/// Without a chosen outbox, the page shows the first one that has dead letters.
+async fn dead(
+    State(admin): State<Arc<AdminState>>,
+    PageQuery(chosen_outbox, mut query): PageQuery<DeadPageQuery>,
+) -> Result<Markup, ApiError> {
+    let statuses = if admin.shown.sources().len() > 1 { admin.look().await } else { Vec::new() };
+    let first_with_letters = statuses.iter().find(|status| status.sum(&query.destination, |found| found.dead) > 0);
+    query.outbox = chosen_outbox
+        .or_else(|| first_with_letters.map(|status| status.named.clone()))
+        .unwrap_or_else(|| admin.outbox(admin.files_of(Some(&query.destination)).first().copied().unwrap_or_default()));
+
     let selection = DeadSelection { filter: query.filter()?, same_error_as: query.same_error_as };
     let before = query.before.unwrap_or(i64::MAX);
-    let limits = admin.shown.attempt_limits(query.file);
+    let limits = admin.shown.attempt_limits(query.outbox.index);
     let read = move |snapshot: &dyn Snapshot| {
         let letters = selection.newest(snapshot, before)?;
         let preview =
@@ -123,13 +133,13 @@ async fn dead(State(admin): State<Arc<AdminState>>, Asked(query): Asked<DeadPage
         let previews = letters.iter().map(preview).collect::<Result<Vec<_>, _>>()?;
         Ok((selection.groups(snapshot)?, letters, previews))
     };
-    let (found, letters, previews) = admin.read(query.file, read).await?;
-    let warnings = ListFilter::Dead(Box::new(query.filter()?)).warnings(&admin, query.file, letters.len()).await;
+    let (found, letters, previews) = admin.read(query.outbox.index, read).await?;
+    let warnings =
+        ListFilter::Dead(Box::new(query.filter()?)).warnings(&admin, query.outbox.index, letters.len()).await;
     let last = letters.last().filter(|_| letters.len() == PAGE as usize && found.total > i64::from(PAGE));
     let next = last.map(|last| query.link(query.same_error_as, Some(last.dead_id)));
-    let elsewhere = other_files(&admin, query.file).await;
     let body = html! {
-        (elsewhere)
+        (other_outboxes(&statuses, &query.outbox))
         div class="toolbar" {
             h2 { (format_count(found.total, "dead letter")) @if query.same_error_as.is_some() { " with this error" } }
             @if query.same_error_as.is_some() { a class="button" href=(query.link(None, None)) { "Show all errors" } }
@@ -139,7 +149,6 @@ async fn dead(State(admin): State<Arc<AdminState>>, Asked(query): Asked<DeadPage
             summary {
                 "Filters"
                 @if !query.destination.is_empty() { ": " (query.destination) }
-                @else if admin.shown.sources().len() > 1 { ": one outbox" }
             }
             (search(&admin, &query))
         }
@@ -148,25 +157,19 @@ async fn dead(State(admin): State<Arc<AdminState>>, Asked(query): Asked<DeadPage
         @if letters.is_empty() { p { "No dead letter matches." } } @else { (table(&query, &letters, &previews)) }
         (pager(query.before.map(|_| query.link(query.same_error_as, None)), next))
     };
-    Ok(page("/dead", "Dead letters", &body))
+    Ok(page("/dead", &query.outbox.title("Dead letters"), &body))
 }
 
 /// Links to the other outboxes that have dead letters, because the page shows one.
-async fn other_files(admin: &AdminState, shown: usize) -> Markup {
-    const LINKS_MAX: usize = 20;
-    let files = if admin.shown.sources().len() > 1 { admin.look().await } else { Vec::new() };
-    let counts = files.iter().map(|file| file.destinations().map(|found| found.dead).sum::<i64>());
-    let mut others: Vec<_> = counts.enumerate().filter(|(file, dead)| *file != shown && *dead > 0).collect();
-    others.sort_by_key(|(_, dead)| -dead);
-    html! { @if !others.is_empty() {
-        div class="notice warn" { div {
-            strong { "Other outboxes have dead letters" }
-            @for (file, dead) in others.iter().take(LINKS_MAX) {
-                p { a href=(outbox_url("/dead", *file, &[])) { (files[*file].database) } ": " (format_count(*dead, "dead letter")) }
-            }
-            @if others.len() > LINKS_MAX { p { "and " (others.len() - LINKS_MAX) " more; see the " a href="/" { "overview" } } }
-        } }
-    } }
+fn other_outboxes(statuses: &[OutboxStatus], shown: &NamedOutbox) -> Markup {
+    let counts = statuses.iter().map(|status| (&status.named, status.sum("", |found| found.dead)));
+    let counts: Vec<_> = counts.filter(|(outbox, count)| outbox.index != shown.index && *count > 0).collect();
+    html! {
+        (super::parts::unreadable_outboxes(statuses))
+        @if !counts.is_empty() {
+            div class="notice warn" { div { strong { "Other outboxes have dead letters" } small { (outbox_links(counts, "/dead", &[])) } } }
+        }
+    }
 }
 
 fn groups(query: &DeadPageQuery, found: &DeadGroups) -> Markup {
@@ -177,6 +180,7 @@ fn groups(query: &DeadPageQuery, found: &DeadGroups) -> Markup {
             html! {
                 a href=(query.link(Some(group.dead_id), None)) { (error) }
                 small { (group.reason) @if group.error_code.is_some() { ", " (text_or_dash(group.error_code.as_deref())) } }
+                @if let Some(types) = group.list_types() { small { "Types: " (types) } }
             },
             html! { (group.destination) },
             html! { strong { (format_number(group.count)) @if partial { "+" } } },
@@ -195,8 +199,8 @@ fn groups(query: &DeadPageQuery, found: &DeadGroups) -> Markup {
 fn search(admin: &AdminState, query: &DeadPageQuery) -> Markup {
     html! {
         form method="get" role="search" aria-label="Filter dead letters" {
-            (files(admin, query.file))
-            (destinations(admin, query.file, &query.destination))
+            (files(admin, &query.outbox))
+            (destinations(admin, Some(&query.outbox), &query.destination))
             (field("topic", "Topic", &query.topic, "text")) (field("key", "Key", &query.key, "text"))
             (field("type", "Type", &query.kind, "text"))
             label { "Reason " select name="dead_reason" {
@@ -218,7 +222,7 @@ fn table(query: &DeadPageQuery, letters: &[DeadSummary], previews: &[EventPrevie
         LETTERS.cells([
             html! {
                 @if !is_resolved(letter) { input type="checkbox" name="ids" value=(id) aria-label={ "Select dead letter " (id) }; " " }
-                a href={ "/dead/" (query.file) "/" (id) } { (id) }
+                a href=(query.outbox.dead_letter_url(id)) { (id) }
                 @if letter.replayed_at.is_some() { " " (badge("good", "replayed")) }
                 @if letter.discarded_at.is_some() { " " (badge("", "discarded")) }
             },
@@ -235,7 +239,8 @@ fn table(query: &DeadPageQuery, letters: &[DeadSummary], previews: &[EventPrevie
     html! {
         form method="post" action="/act/dead/replay" class="list" {
             input type="hidden" name="csrf" value=(csrf());
-            input type="hidden" name="file" value=(query.file);
+            input type="hidden" name="file" value=(query.outbox.name);
+            (PreEscaped(BACK_FIELD))
             div class="toolbar" {
                 h2 { "Newest first" }
                 button type="submit" { "Replay selected…" }
@@ -248,11 +253,11 @@ fn table(query: &DeadPageQuery, letters: &[DeadSummary], previews: &[EventPrevie
 
 /// The forms that replay or discard everything that matches, on all pages. `label` follows the verb on their buttons.
 fn bulk(query: &DeadPageQuery, same_error_as: Option<i64>, label: &str) -> Markup {
-    let (file, limit) = (query.file.to_string(), LIMIT_MAX.to_string());
+    let limit = LIMIT_MAX.to_string();
     let group = same_error_as.map_or_default(|id| id.to_string());
     let mut hidden = query.fields();
     hidden.extend([
-        ("file", file.as_str()),
+        query.outbox.field(),
         ("limit", limit.as_str()),
         ("same_error_as", group.as_str()),
         ("all", "true"),

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use axum::Router;
-use axum::extract::{Path, State};
+use axum::extract::State;
 use axum::routing::get;
 use litepost_store::StoredValue;
 use litepost_store::dead::{DeadEvent, DeadSummary};
@@ -13,9 +13,10 @@ use litepost_store::operations::HoldingLetter;
 use maud::{Markup, html};
 
 use super::payload::{self, SHOWN_BYTES_MAX};
-use super::{ErrorPage, facts, operation_form, page, when};
-use crate::error::ApiError;
+use super::{facts, operation_form, page, when};
+use crate::error::{ApiError, PathParams};
 use crate::events::pretty;
+use crate::named_outbox::NamedOutbox;
 use crate::state::AdminState;
 
 pub(super) fn routes() -> Router<Arc<AdminState>> {
@@ -29,8 +30,10 @@ pub(super) fn is_resolved(letter: &DeadSummary) -> bool {
 /// Shows a dead letter's details and the start of its payload, with the forms that act on it.
 async fn dead_letter_page(
     State(admin): State<Arc<AdminState>>,
-    Path((file_index, dead_id)): Path<(usize, i64)>,
-) -> Result<Markup, ErrorPage> {
+    PathParams((file, dead_id)): PathParams<(String, i64)>,
+) -> Result<Markup, ApiError> {
+    let outbox = admin.outbox_named(&file)?;
+    let file_index = outbox.index;
     let letter = admin.read(file_index, move |snapshot| snapshot.dead_letter(dead_id, SHOWN_BYTES_MAX)).await?;
     let (letter, payload_bytes) =
         letter.ok_or_else(|| ApiError::not_found(format!("there is no dead letter {dead_id}")))?;
@@ -60,30 +63,29 @@ async fn dead_letter_page(
 
     Ok(page(
         "/dead",
-        &format!("Dead letter {dead_id}"),
+        &outbox.title(&format!("Dead letter {dead_id}")),
         &html! {
             (facts(&detail_rows))
-            @if let Some(traceback) = traceback { h2 { "Traceback" } pre tabindex="0" { (traceback) } }
-            p { a href={ "/events/" (file_index) "/" (summary.seq) } { "Delivery history of event " (summary.seq) " at all destinations" } }
-            (payload::render_section(&format!("/dead/{file_index}/{dead_id}"), &letter.payload, payload_bytes as u64))
-            @if let Some(holder) = &holding_letter { (release_form(file_index, &summary.destination, holder)) }
-            @if !is_resolved(summary) { (action_forms(file_index, &letter, payload_bytes)) }
+            @if let Some(traceback) = traceback { h2 { "Traceback" } pre class="traceback" tabindex="0" { (traceback) } }
+            p { a href=(outbox.event_url(summary.seq)) { "Delivery history of event " (summary.seq) " at all destinations" } }
+            (payload::render_section(&outbox.dead_letter_url(dead_id), &letter.payload, payload_bytes as u64))
+            @if let Some(holder) = &holding_letter { (release_form(&outbox, &summary.destination, holder)) }
+            @if !is_resolved(summary) { (action_forms(&outbox, &letter, payload_bytes)) }
         },
     ))
 }
 
 /// A form that replays only `holder`, the dead letter that holds back a key or a topic.
-fn release_form(file_index: usize, destination: &str, holder: &HoldingLetter) -> Markup {
-    let file_index = file_index.to_string();
+fn release_form(outbox: &NamedOutbox, destination: &str, holder: &HoldingLetter) -> Markup {
     let dead_id = holder.dead_id.to_string();
     let group_kind = holder.scope.kind();
     let hidden_fields =
-        [("file", &*file_index), ("destination", destination), (group_kind, holder.scope.name()), ("ids", &*dead_id)];
+        [outbox.field(), ("destination", destination), (group_kind, holder.scope.name()), ("ids", &*dead_id)];
 
     html! {
         h2 { "Release the held " (group_kind) }
         p {
-            "Event " a href={ "/dead/" (file_index) "/" (dead_id) } { (holder.event_id) } " holds this " (group_kind)
+            "Event " a href=(outbox.dead_letter_url(holder.dead_id)) { (holder.event_id) } " holds this " (group_kind)
             ", which has other open dead letters."
         }
         (operation_form("dead/replay-in-order", &hidden_fields, &html! {}, "Replay only that event in order…"))
@@ -91,18 +93,14 @@ fn release_form(file_index: usize, destination: &str, holder: &HoldingLetter) ->
 }
 
 /// The forms that replay, discard or edit a dead letter. `payload_bytes` is the size before truncation.
-fn action_forms(file_index: usize, letter: &DeadEvent, payload_bytes: usize) -> Markup {
-    let file_index = file_index.to_string();
+fn action_forms(outbox: &NamedOutbox, letter: &DeadEvent, payload_bytes: usize) -> Markup {
     let dead_id = letter.summary.dead_id.to_string();
-    let letter_fields = [("file", file_index.as_str()), ("ids", dead_id.as_str())];
-    let edit_fields = [("file", file_index.as_str()), ("dead_id", dead_id.as_str())];
+    let letter_fields = [outbox.field(), ("ids", dead_id.as_str())];
+    let edit_fields = [outbox.field(), ("dead_id", dead_id.as_str())];
     let (group_kind, group_name) =
         letter.summary.key.as_ref().map_or(("topic", &letter.summary.topic), |key| ("key", key));
-    let group_fields = [
-        ("file", file_index.as_str()),
-        ("destination", letter.summary.destination.as_str()),
-        (group_kind, group_name.as_str()),
-    ];
+    let group_fields =
+        [outbox.field(), ("destination", letter.summary.destination.as_str()), (group_kind, group_name.as_str())];
 
     // Saving a truncated payload would drop its rest.
     let editable_payload = match &letter.payload {
@@ -126,7 +124,7 @@ fn action_forms(file_index: usize, letter: &DeadEvent, payload_bytes: usize) -> 
             @if let Some(text) = editable_payload {
                 label class="wide" { "Payload " textarea name="payload" rows="12" spellcheck="false" { "\n" (text) } }
             }
-            @else { p { "A binary or truncated payload cannot be edited here. Use " code { "litepost dead edit" } " or the API." } }
+            @else { p { "A binary or truncated payload cannot be edited here. Use " code { "litepost dead edit" } "." } }
             @if headers.len() <= SHOWN_BYTES_MAX {
                 label class="wide" { "Headers, a JSON object " textarea name="headers" rows="3" spellcheck="false" { "\n" (headers) } }
             }

@@ -8,24 +8,28 @@ use maud::{Markup, html};
 
 use super::{facts, operation_form, when};
 use crate::error::ApiError;
+use crate::named_outbox::NamedOutbox;
 use crate::state::AdminState;
 
 /// The section for the event with this id; `None` if it is not a tracked job.
-pub(super) async fn read_section(admin: &Arc<AdminState>, file: usize, id: &str) -> Result<Option<Markup>, ApiError> {
+pub(super) async fn read_section(
+    admin: &Arc<AdminState>,
+    outbox: &NamedOutbox,
+    id: &str,
+) -> Result<Option<Markup>, ApiError> {
     let owned_id = id.to_owned();
-    let status =
-        admin.read(file, move |snapshot: &dyn Snapshot| jobs::status(snapshot.stored(), &owned_id, clock::wall()));
-    Ok(status.await?.map(|status| render_section(file, id, status)))
+    let status = admin
+        .read(outbox.index, move |snapshot: &dyn Snapshot| jobs::status(snapshot.stored(), &owned_id, clock::wall()));
+    Ok(status.await?.map(|status| render_section(outbox, id, status)))
 }
 
-fn render_section(file: usize, id: &str, status: JobStatus) -> Markup {
-    let file = file.to_string();
+fn render_section(outbox: &NamedOutbox, id: &str, status: JobStatus) -> Markup {
     let action = match status.state {
         JobState::Scheduled | JobState::Waiting | JobState::Retrying => {
-            operation_form("outbox/cancel", &[("file", &file), ("id", id)], &html! {}, "Cancel…")
+            operation_form("outbox/cancel", &[outbox.field(), ("id", id)], &html! {}, "Cancel…")
         }
         JobState::Running if !status.stopping => {
-            operation_form("outbox/cancel", &[("file", &file), ("id", id), ("stop", "true")], &html! {}, "Stop…")
+            operation_form("outbox/cancel", &[outbox.field(), ("id", id), ("stop", "true")], &html! {}, "Stop…")
         }
         _ => html! {},
     };

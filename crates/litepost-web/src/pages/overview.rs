@@ -11,7 +11,7 @@ use maud::{Markup, html};
 use serde::Deserialize;
 
 use super::charts::{format_rate, render_charts};
-use super::parts::{HtmlTable, badge, destination_url, format_number, outbox_url, pager, state_class_and_label};
+use super::parts::{HtmlTable, badge, format_number, pager, state_class_and_label};
 use super::running::DestinationCalls;
 use super::sources::{ReplicaTotals, needs_attention};
 use super::{age, attention, page, replicas, size};
@@ -58,7 +58,7 @@ pub(super) async fn overview(
     let mut problems = Vec::new();
     let mut destinations = Vec::new();
     for (index, outbox) in outboxes.iter().enumerate() {
-        problems.extend(attention::outbox_problems(index, outbox, admin.freshness_ms));
+        problems.extend(attention::outbox_problems(outbox, admin.freshness_ms));
         destinations.extend(
             outbox.status.iter().flat_map(|status| &status.destinations).map(|destination| (index, destination)),
         );
@@ -76,8 +76,7 @@ pub(super) async fn overview(
         outboxes.iter().filter(|outbox| outbox.replicated_by.iter().all(|name| is_listed(outbox, name))).collect();
     let single_source_replicas = outboxes
         .iter()
-        .enumerate()
-        .flat_map(|(index, outbox)| outbox.replicas.iter().map(move |replica| (index, replica)))
+        .flat_map(|outbox| outbox.replicas.iter().map(|replica| (&outbox.named, replica)))
         .filter(|(_, replica)| !replica_totals.contains(&replica.progress.destination));
 
     // The worst come first, so that paging hides no problem.
@@ -91,6 +90,7 @@ pub(super) async fn overview(
 
     let config = &admin.shown;
     let running_calls = RunningCalls::capture(config);
+    let is_shared = |name: &str| admin.files_of(Some(name)).len() > 1;
     let all_destinations = None;
     let body = html! {
         (replica_totals.render_section())
@@ -104,7 +104,7 @@ pub(super) async fn overview(
             h2 { "Destinations" }
             (DESTINATIONS_TABLE.render(&html! {
                 @for (index, destination) in destinations.iter().skip(skip).take(PAGE_SIZE) {
-                    (render_destination_row(*index, &outboxes[*index], destination, &history, &running_calls))
+                    (render_destination_row(&outboxes[*index], destination, is_shared(&destination.destination), &history, &running_calls))
                 }
             }))
         } }
@@ -120,10 +120,11 @@ pub(super) async fn overview(
     page("/", "Overview", &body)
 }
 
+/// `is_shared` says whether other outboxes have this destination too. Its rate is then their sum.
 fn render_destination_row(
-    file_index: usize,
     outbox: &OutboxStatus,
     status: &DestinationStatus,
+    is_shared: bool,
     history: &ThroughputHistory,
     running_calls: &RunningCalls,
 ) -> Markup {
@@ -132,25 +133,24 @@ fn render_destination_row(
     let linked_count = |path, value: i64| {
         html! {
             @if value == 0 { "0" }
-            @else { a href=(outbox_url(path, file_index, &[("destination", name)])) { (format_number(value)) } }
+            @else { a href=(outbox.named.url(path, &[("destination", name)])) { (format_number(value)) } }
         }
     };
     let latest_rate = history.points(Some(name)).last().map(|point| format_rate(point.delivered_per_second));
 
     let cells = [
-        html! { a href=(destination_url(file_index, name)) { (outbox.label(name)) } },
+        html! { a href=(outbox.named.destination_url(name)) { (outbox.label(name)) } },
         badge(state_class, state_label),
         html! { (format_number(status.pending)) },
-        DestinationCalls::of(running_calls, file_index, outbox, status)
-            .map_or_else(|| html! { "-" }, |calls| calls.render_count()),
+        DestinationCalls::of(running_calls, outbox, status).map_or_else(|| html! { "-" }, |calls| calls.render_count()),
         html! { (status.oldest_age_ms.map_or_else(|| "-".to_owned(), age)) },
         linked_count("/blocked", status.blocked_keys),
         linked_count("/scheduled", status.scheduled),
         linked_count("/dead", status.dead),
         html! { (format_number(status.delivered)) },
-        html! { (latest_rate.as_deref().unwrap_or("-")) },
+        html! { (latest_rate.as_deref().unwrap_or("-")) @if is_shared && latest_rate.is_some() { small { "all outboxes" } } },
     ];
-    html! { tr data-destination=(name) { (DESTINATIONS_TABLE.cells(cells)) } }
+    html! { tr data-destination=(name) data-key={ (name) " " (outbox.database) } { (DESTINATIONS_TABLE.cells(cells)) } }
 }
 
 fn render_outbox_row(outbox: &OutboxStatus) -> Markup {

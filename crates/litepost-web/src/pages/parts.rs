@@ -10,23 +10,35 @@ use litepost_store::text;
 use maud::{Markup, html};
 
 use super::{age, when};
+use crate::named_outbox::NamedOutbox;
+use crate::state::OutboxStatus;
 
 /// Characters of a key, topic or error that a list shows.
 const CELL_CHARACTERS_MAX: usize = 300;
 /// Characters of a warning, which may list known values.
 const WARNING_CHARACTERS_MAX: usize = 2_000;
+/// Outboxes that one notice names.
+const NAMED_OUTBOXES_MAX: usize = 20;
 
 /// A table with an accessible name and columns of (heading, CSS class). On a phone each row becomes a card.
-pub(super) struct HtmlTable<const N: usize>(pub(super) &'static str, pub(super) [(&'static str, &'static str); N]);
+pub(crate) struct HtmlTable<const N: usize>(pub(crate) &'static str, pub(crate) [(&'static str, &'static str); N]);
 
 impl<const N: usize> HtmlTable<N> {
     /// Renders the headings and `rows` in a region that the keyboard can scroll. On a phone each row becomes a card.
-    pub(super) fn render(&self, rows: &Markup) -> Markup {
+    pub(crate) fn render(&self, rows: &Markup) -> Markup {
+        self.render_with_outbox(/* has_outbox */ false, rows)
+    }
+
+    /// As [`HtmlTable::render`]. With `has_outbox`, the second column names each row's outbox.
+    pub(super) fn render_with_outbox(&self, has_outbox: bool, rows: &Markup) -> Markup {
         let Self(name, columns) = *self;
         html! {
             div class="scroll" tabindex="0" role="region" aria-label=(name) {
                 table class="cards" {
-                    thead { tr { @for (heading, class) in columns { th scope="col" class=(class) { (heading) } } } }
+                    thead { tr { @for (index, (heading, class)) in columns.into_iter().enumerate() {
+                        th scope="col" class=(class) { (heading) }
+                        @if index == 0 && has_outbox { th scope="col" { "Outbox" } }
+                    } } }
                     tbody { (rows) }
                 }
             }
@@ -34,33 +46,50 @@ impl<const N: usize> HtmlTable<N> {
     }
 
     /// The cells of one row; the first is its heading.
-    pub(super) fn cells(&self, cells: [Markup; N]) -> Markup {
+    pub(crate) fn cells(&self, cells: [Markup; N]) -> Markup {
+        self.cells_with_outbox(None, cells)
+    }
+
+    pub(super) fn cells_with_outbox(&self, outbox: Option<Markup>, cells: [Markup; N]) -> Markup {
         let Self(_, columns) = self;
         html! {
             @for (index, ((heading, class), cell)) in columns.iter().zip(cells).enumerate() {
-                @if index == 0 { th scope="row" class=(class) { (cell) } }
-                @else { td class=(class) data-label=(heading) { (cell) } }
+                @if index == 0 {
+                    th scope="row" class=(class) { (cell) }
+                    @if let Some(outbox) = &outbox { td class="text" data-label="Outbox" { (outbox) } }
+                } @else { td class=(class) data-label=(heading) { (cell) } }
             }
         }
     }
 }
 
-/// The URL of `path` for one outbox file. Empty parameters are left out.
-pub(crate) fn outbox_url(path: &str, file_index: usize, parameters: &[(&str, &str)]) -> String {
-    let mut query = form_urlencoded::Serializer::new(String::new());
-    query.append_pair("file", &file_index.to_string());
-    query.extend_pairs(parameters.iter().filter(|(_, value)| !value.is_empty()));
-    format!("{path}?{}", query.finish())
+/// One notice for each outbox that cannot be read, up to a limit.
+pub(super) fn unreadable_outboxes(outboxes: &[OutboxStatus]) -> Markup {
+    let errors = outboxes.iter().filter_map(|outbox| Some((&outbox.database, outbox.error.as_ref()?)));
+    read_failures(errors.collect())
 }
 
-pub(super) fn destination_url(file_index: usize, name: &str) -> String {
-    let encoded_name: String = form_urlencoded::byte_serialize(name.as_bytes()).collect();
-    // Form encoding writes a space as `+`, which a path would take literally.
-    format!("/destinations/{file_index}/{}", encoded_name.replace('+', "%20"))
+/// As [`unreadable_outboxes`], for pairs of a name and an error.
+pub(super) fn read_failures(errors: Vec<(&String, &String)>) -> Markup {
+    html! {
+        @for (name, error) in errors.iter().take(NAMED_OUTBOXES_MAX) {
+            p role="alert" class="notice bad" { (name) " cannot be read: " (text::clip(error, WARNING_CHARACTERS_MAX)) }
+        }
+        @if errors.len() > NAMED_OUTBOXES_MAX { p class="notice bad" { "Nor can " (errors.len() - NAMED_OUTBOXES_MAX) " more outboxes." } }
+    }
 }
 
-pub(super) fn event_link(file_index: usize, seq: litepost_core::Seq) -> Markup {
-    html! { a href={ "/events/" (file_index) "/" (seq) } { (seq) } }
+/// Links to a list of several outboxes, the largest count first, as in "a.db (7), b.db (2) and 3 more".
+pub(super) fn outbox_links(mut counts: Vec<(&NamedOutbox, i64)>, path: &str, parameters: &[(&str, &str)]) -> Markup {
+    counts.sort_by_key(|(_, count)| -count);
+    html! {
+        @for (index, (outbox, count)) in counts.iter().take(NAMED_OUTBOXES_MAX).enumerate() {
+            @if index > 0 { ", " }
+            a href=(outbox.url(path, parameters)) { (outbox.name) }
+            @if *count > 0 { " (" (format_number(*count)) ")" }
+        }
+        @if counts.len() > NAMED_OUTBOXES_MAX { " and " (counts.len() - NAMED_OUTBOXES_MAX) " more" }
+    }
 }
 
 /// Links to the first and the next page of a list, where they exist.
@@ -102,7 +131,7 @@ pub(super) fn state_class_and_label(status: &DestinationStatus) -> (&'static str
 }
 
 /// An integer with thousands separators.
-pub(super) fn format_number(value: i64) -> String {
+pub(crate) fn format_number(value: i64) -> String {
     let mut text = value.to_string();
     let sign_length = usize::from(value < 0);
     let mut comma_index = text.len();
@@ -124,17 +153,17 @@ pub(crate) fn clip(text: &str) -> String {
 }
 
 /// A cell's shortened text, or a dash if it is absent or empty.
-pub(super) fn text_or_dash(text: Option<&str>) -> Markup {
+pub(crate) fn text_or_dash(text: Option<&str>) -> Markup {
     html! { (clip(text.filter(|text| !text.is_empty()).unwrap_or("-"))) }
 }
 
 /// An event's type and the start of its payload.
-pub(super) fn event_summary(kind: &str, preview: &EventPreview) -> Markup {
+pub(crate) fn event_summary(kind: &str, preview: &EventPreview) -> Markup {
     html! { (text_or_dash(Some(kind))) small { (preview.payload_start) } }
 }
 
 /// "5 min ago" or "in 5 min", with the exact time as a tooltip.
-pub(super) fn relative_time(unix_ms: i64) -> Markup {
+pub(crate) fn relative_time(unix_ms: i64) -> Markup {
     let now_ms = wall().0;
     let ahead_ms = unix_ms.saturating_sub(now_ms);
     let exact_time = when(unix_ms);

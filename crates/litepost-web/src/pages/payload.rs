@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use axum::Router;
-use axum::extract::{Path, State};
+use axum::extract::State;
 use axum::http::header;
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::get;
@@ -13,8 +13,8 @@ use litepost_core::Seq;
 use litepost_store::StoredValue;
 use maud::{Markup, html};
 
-use super::{ErrorPage, size};
-use crate::error::ApiError;
+use super::size;
+use crate::error::{ApiError, PathParams};
 use crate::events::pretty;
 use crate::state::AdminState;
 
@@ -42,8 +42,9 @@ pub(super) fn render_section(page_path: &str, payload_start: &StoredValue, total
 
 async fn download_event_payload(
     State(admin): State<Arc<AdminState>>,
-    Path((file_index, seq)): Path<(usize, i64)>,
-) -> Result<Response, ErrorPage> {
+    PathParams((file, seq)): PathParams<(String, i64)>,
+) -> Result<Response, ApiError> {
+    let file_index = admin.file_named(&file)?;
     let max_bytes = usize::MAX;
     let body =
         admin.read(file_index, move |snapshot| litepost_store::search::body(snapshot, Seq(seq), max_bytes)).await?;
@@ -53,8 +54,9 @@ async fn download_event_payload(
 
 async fn download_dead_letter_payload(
     State(admin): State<Arc<AdminState>>,
-    Path((file_index, dead_id)): Path<(usize, i64)>,
-) -> Result<Response, ErrorPage> {
+    PathParams((file, dead_id)): PathParams<(String, i64)>,
+) -> Result<Response, ApiError> {
+    let file_index = admin.file_named(&file)?;
     let letter = admin.read(file_index, move |snapshot| litepost_store::dead::show(snapshot, dead_id)).await?;
     let letter = letter.ok_or_else(|| ApiError::not_found(format!("there is no dead letter {dead_id}")))?;
     Ok(attachment_response(&format!("dead-letter-{dead_id}"), letter.payload))

@@ -8,10 +8,11 @@ use litepost_store::Snapshot;
 use litepost_store::operations::journeys;
 use maud::{Markup, html};
 
-use super::events::delivery;
-use super::parts::{HtmlTable, badge, clip, destination_url, event_link, relative_time, text_or_dash};
+use super::event::delivery;
+use super::parts::{HtmlTable, badge, clip, relative_time, text_or_dash};
 use super::{operation_form, when};
 use crate::error::ApiError;
+use crate::named_outbox::NamedOutbox;
 use crate::running::RunningCalls;
 use crate::state::AdminState;
 
@@ -65,7 +66,7 @@ async fn render_outbox_rows(admin: &AdminState, file_index: usize) -> Result<Vec
             text_or_dash(Some(&status.kind)),
             html! { code { (clip(&status.cron)) } small { (status.time_zone) } },
             last_occurrence,
-            render_next_occurrence(file_index, &status),
+            render_next_occurrence(&admin.outbox(file_index), &status),
             html! { @if status.enabled { (operation_form("recurring/run", &[("name", &full_name)], &html! {}, "Run now…")) } },
         ]));
     }
@@ -88,20 +89,20 @@ async fn render_last_event(admin: &AdminState, file_index: usize, seq: Seq) -> R
     let delivery_badges = delivery(&histories);
     Ok(html! {
         (delivery_badges)
-        small { "event " @if has_page { (event_link(file_index, seq)) } @else { (seq) ", pruned" } }
+        small { "event " @if has_page { (admin.outbox(file_index).event_link(seq)) } @else { (seq) ", pruned" } }
     })
 }
 
 /// When the event occurs next, or why it does not: it is disabled, or waits for its last occurrence.
-fn render_next_occurrence(file_index: usize, status: &RecurringStatus) -> Markup {
+fn render_next_occurrence(outbox: &NamedOutbox, status: &RecurringStatus) -> Markup {
     let neutral_class = "";
     html! {
         @if !status.enabled { (badge(neutral_class, "disabled")) }
         @else if let Some(last_event) = &status.waiting_for {
             (badge("warn", "waiting"))
             small {
-                "for event " (event_link(file_index, last_event.seq))
-                " at " a href=(destination_url(file_index, &last_event.destination)) { (last_event.destination) }
+                "for event " (outbox.event_link(last_event.seq))
+                " at " (outbox.destination_link(&last_event.destination))
             }
         } @else if let Some(next_at) = status.next_at {
             @let exact_time = when(next_at.0);

@@ -3,7 +3,8 @@
 use maud::{Markup, html};
 
 use super::age;
-use super::parts::{HtmlTable, badge, destination_url, format_number};
+use super::parts::{HtmlTable, badge, format_number};
+use crate::named_outbox::NamedOutbox;
 use crate::state::ReplicaStatus;
 
 const REPLICAS_TABLE: HtmlTable<6> = HtmlTable(
@@ -18,9 +19,9 @@ const REPLICAS_TABLE: HtmlTable<6> = HtmlTable(
     ],
 );
 
-/// A section for these replicas, each with the index of its outbox file; empty if there are none.
-pub(super) fn render_section<'a>(replicas: impl Iterator<Item = (usize, &'a ReplicaStatus)>) -> Markup {
-    let rows: Vec<Markup> = replicas.map(|(file_index, replica)| render_replica_row(file_index, replica)).collect();
+/// A section for these replicas, each with its outbox; empty if there are none.
+pub(super) fn render_section<'a>(replicas: impl Iterator<Item = (&'a NamedOutbox, &'a ReplicaStatus)>) -> Markup {
+    let rows: Vec<Markup> = replicas.map(|(outbox, replica)| render_replica_row(outbox, replica)).collect();
     html! {
         div id="replicas" data-live {
             @if !rows.is_empty() { h2 { "Replication" } (REPLICAS_TABLE.render(&html! { @for row in &rows { (row) } })) }
@@ -28,14 +29,14 @@ pub(super) fn render_section<'a>(replicas: impl Iterator<Item = (usize, &'a Repl
     }
 }
 
-fn render_replica_row(file_index: usize, ReplicaStatus { progress, phase, .. }: &ReplicaStatus) -> Markup {
+fn render_replica_row(outbox: &NamedOutbox, ReplicaStatus { progress, phase, .. }: &ReplicaStatus) -> Markup {
     let format_u64 = |value: u64| format_number(i64::try_from(value).unwrap_or(i64::MAX));
     let copied_of_total =
         |copied: u64, total: u64| html! { @if progress.copying { (format_u64(copied)) " of " } (format_u64(total)) };
 
     let no_css_class = "";
     let cells = [
-        html! { a href=(destination_url(file_index, &progress.destination)) { (progress.destination) } },
+        outbox.destination_link(&progress.destination),
         badge(no_css_class, phase),
         copied_of_total(progress.tables_copied as u64, progress.tables as u64),
         copied_of_total(progress.rows_copied, progress.rows_total),

@@ -10,7 +10,8 @@ use litepost_store::status::DestinationStatus;
 use maud::{Markup, html};
 
 use super::age;
-use super::parts::{HtmlTable, clip, event_link, format_count, text_or_dash};
+use super::parts::{HtmlTable, clip, format_count, text_or_dash};
+use crate::named_outbox::NamedOutbox;
 use crate::running::{RunningCalls, other_relays};
 use crate::state::OutboxStatus;
 
@@ -21,23 +22,18 @@ const RUNNING_TABLE: HtmlTable<5> = HtmlTable(
 );
 
 pub(super) struct DestinationCalls<'a> {
-    file_index: usize,
+    outbox: &'a NamedOutbox,
     calls: Vec<&'a RunningCall>,
     other_relays: BTreeSet<String>,
 }
 
 impl<'a> DestinationCalls<'a> {
     /// Collects a destination's running calls. `None` unless the destination is a handler or a webhook.
-    pub(super) fn of(
-        running: &'a RunningCalls,
-        file_index: usize,
-        outbox: &OutboxStatus,
-        status: &DestinationStatus,
-    ) -> Option<Self> {
+    pub(super) fn of(running: &'a RunningCalls, outbox: &'a OutboxStatus, status: &DestinationStatus) -> Option<Self> {
         let lists_calls = outbox.calling.iter().any(|name| **name == status.destination);
         lists_calls.then(|| Self {
-            file_index,
-            calls: running.calls_to(file_index, &status.destination).collect(),
+            outbox: &outbox.named,
+            calls: running.calls_to(outbox.named.index, &status.destination).collect(),
             other_relays: other_relays(status),
         })
     }
@@ -51,20 +47,6 @@ impl<'a> DestinationCalls<'a> {
 
     /// Renders the table of the longest-running calls, with a warning if other relays may have more.
     pub(super) fn render_section(&self) -> Markup {
-        let render_cells = |call: &RunningCall| {
-            let duration_ms = mono().since(call.started);
-            RUNNING_TABLE.cells([
-                html! {
-                    (event_link(self.file_index, call.event.seq))
-                    @if !call.others.is_empty() { small { "batch of " (call.others.len() + 1) } }
-                },
-                text_or_dash(Some(&call.event.kind)),
-                text_or_dash(call.event.key.as_deref()),
-                html! { (call.attempt) },
-                html! { (age(duration_ms)) },
-            ])
-        };
-
         html! {
             h2 { "Running" }
             @if !self.other_relays.is_empty() {
@@ -76,12 +58,29 @@ impl<'a> DestinationCalls<'a> {
             p {
                 "This relay is running " (format_count(i64::try_from(self.calls.len()).unwrap_or(i64::MAX), "call"))
                 @if self.calls.len() > ROWS_MAX { "; these are the " (ROWS_MAX) " longest" } "."
-                @if self.calls.len() > ROWS_MAX { " " a href="/api/running" { "The API lists them all." } }
-                @if !self.calls.is_empty() { " The actions on this page wait for running calls, and are refused after 25 seconds." }
+                @if !self.calls.is_empty() { " A pause takes effect at once. The other actions wait for running calls." }
             }
-            @if !self.calls.is_empty() {
-                (RUNNING_TABLE.render(&html! { @for call in self.calls.iter().take(ROWS_MAX) { tr { (render_cells(call)) } } }))
-            }
+            (render_calls(self.outbox, &self.calls))
         }
     }
+}
+
+/// The table of the first of `calls`; nothing if there are none.
+pub(crate) fn render_calls(outbox: &NamedOutbox, calls: &[&RunningCall]) -> Markup {
+    let render_cells = |call: &RunningCall| {
+        RUNNING_TABLE.cells([
+            html! {
+                (outbox.event_link(call.event.seq))
+                @if !call.others.is_empty() { small { "batch of " (call.others.len() + 1) } }
+            },
+            text_or_dash(Some(&call.event.kind)),
+            text_or_dash(call.event.key.as_deref()),
+            html! { (call.attempt) },
+            html! { (age(mono().since(call.started))) },
+        ])
+    };
+
+    let rows =
+        html! { @for call in calls.iter().take(ROWS_MAX) { tr data-key=(call.event.seq) { (render_cells(call)) } } };
+    html! { @if !calls.is_empty() { (RUNNING_TABLE.render(&rows)) } }
 }

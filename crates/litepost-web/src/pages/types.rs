@@ -5,7 +5,8 @@
 use maud::{Markup, html};
 
 use super::age;
-use super::parts::{HtmlTable, clip, format_count, format_number, outbox_url, text_or_dash};
+use super::parts::{HtmlTable, clip, format_count, format_number, text_or_dash};
+use crate::named_outbox::NamedOutbox;
 use crate::types::{DestinationTypes, ROWS_READ_MAX, TypeRow};
 
 const COUNTS_TABLE: HtmlTable<5> = HtmlTable(
@@ -20,7 +21,7 @@ const COUNTS_AND_CALLS_TABLE: HtmlTable<7> = {
 /// Renders nothing unless an event has a type. `has_calls` is true for a handler or a webhook.
 pub(super) fn render_section(
     types: &DestinationTypes,
-    file_index: usize,
+    outbox: &NamedOutbox,
     destination: &str,
     has_calls: bool,
 ) -> Markup {
@@ -29,7 +30,7 @@ pub(super) fn render_section(
     }
 
     let render_cells = |row: &TypeRow| {
-        let [kind, waiting, scheduled, failing, dead] = render_counts(row, file_index, destination);
+        let [kind, waiting, scheduled, failing, dead] = render_counts(row, outbox, destination);
         if !has_calls {
             return COUNTS_TABLE.cells([kind, waiting, scheduled, failing, dead]);
         }
@@ -38,7 +39,7 @@ pub(super) fn render_section(
         let mean_time = html! { (row.calls.mean_ms.map_or_else(|| "-".to_owned(), format_duration)) };
         COUNTS_AND_CALLS_TABLE.cells([kind, waiting, scheduled, failing, dead, running, mean_time])
     };
-    let rows = html! { @for row in &types.rows { tr { (render_cells(row)) } } };
+    let rows = html! { @for row in &types.rows { tr data-key=(clip(&row.kind)) { (render_cells(row)) } } };
 
     html! {
         h2 { "By type" }
@@ -59,28 +60,37 @@ pub(super) fn render_section(
         @if has_calls {
             p class="lead" {
                 "Running calls are this relay's, and also count as waiting or failing. "
-                "The mean time is that of this relay's calls since it started."
+                "The mean time is that of this relay's calls since it started"
+                @if outbox.is_one_of_several { ", in all outboxes of this destination" } "."
             }
         }
     }
 }
 
-fn render_counts(row: &TypeRow, file_index: usize, destination: &str) -> [Markup; 5] {
+fn render_counts(row: &TypeRow, outbox: &NamedOutbox, destination: &str) -> [Markup; 5] {
     let TypeRow { kind, counts, .. } = row;
     // A blank filter selects every type, and a very long one does not fit into a URL.
     let can_filter = !kind.trim().is_empty() && clip(kind) == *kind;
     let number = |count: i64| html! { (format_number(count)) };
 
     let name = html! {
-        @if can_filter { a href=(outbox_url("/events", file_index, &[("type", kind)])) { (kind) } }
+        @if can_filter { a href=(outbox.url("/events", &[("type", kind)])) { (kind) } }
         @else { (text_or_dash(Some(kind))) }
     };
-    let dead = html! {
-        @if can_filter && counts.dead > 0 {
-            a href=(outbox_url("/dead", file_index, &[("destination", destination), ("type", kind)])) { (number(counts.dead)) }
-        } @else { (number(counts.dead)) }
+    let linked_count = |path, count: i64| {
+        html! {
+            @if can_filter && count > 0 {
+                a href=(outbox.url(path, &[("destination", destination), ("type", kind)])) { (number(count)) }
+            } @else { (number(count)) }
+        }
     };
-    [name, number(counts.waiting), number(counts.scheduled), number(counts.failing), dead]
+    [
+        name,
+        number(counts.waiting),
+        linked_count("/scheduled", counts.scheduled),
+        number(counts.failing),
+        linked_count("/dead", counts.dead),
+    ]
 }
 
 /// As [`age`], with a decimal where whole units would hide a difference.

@@ -4,16 +4,16 @@
 
 use std::sync::Arc;
 
-use axum::extract::{Query, State};
+use axum::extract::State;
 use litepost_core::Millis;
 use litepost_store::aside::{self, UnroutedTopic};
 use litepost_store::browse::UnroutedListEntry;
 use maud::{Markup, html};
 
-use super::parts::{
-    HtmlTable, clip, event_link, format_count, format_number, notices, outbox_url, pager, relative_time, text_or_dash,
-};
-use super::{ErrorPage, field, files, page};
+use super::parts::{HtmlTable, clip, format_count, format_number, notices, pager, relative_time, text_or_dash};
+use super::{field, files, page};
+use crate::error::ApiError;
+use crate::files::PageQuery;
 use crate::lists::UnroutedQuery;
 use crate::selectors::ListFilter;
 use crate::state::AdminState;
@@ -29,9 +29,11 @@ const EVENTS_TABLE: HtmlTable<5> =
 /// `GET /unrouted`: the largest topics that no destination takes, and one page of their events.
 pub(super) async fn unrouted(
     State(admin): State<Arc<AdminState>>,
-    Query(query): Query<UnroutedQuery>,
-) -> Result<Markup, ErrorPage> {
-    let file_index = query.file;
+    PageQuery(outbox, mut query): PageQuery<UnroutedQuery>,
+) -> Result<Markup, ApiError> {
+    let outbox = outbox.unwrap_or_else(|| admin.outbox(0));
+    let file_index = outbox.index;
+    query.file = file_index;
     let list_page = query.read(&admin).await?;
     let mut summary = admin.read(file_index, aside::summary).await?;
     let warnings = ListFilter::Topic(query.topic.clone()).warnings(&admin, file_index, list_page.rows.len()).await;
@@ -42,14 +44,14 @@ pub(super) async fn unrouted(
     };
     let render_topic_cells = |row: &UnroutedTopic| {
         let name = clip(&row.topic);
-        let topic_link = html! { a href=(outbox_url("/unrouted", file_index, &[("topic", &name)])) { (name) } };
+        let topic_link = html! { a href=(outbox.url("/unrouted", &[("topic", &name)])) { (name) } };
         TOPICS_TABLE.cells([topic_link, html! { (format_number(row.events)) }, render_expiry(row.expires_at)])
     };
     let render_event_cells = |row: &UnroutedListEntry| {
         let topic = text_or_dash(Some(&row.topic));
         let key = text_or_dash(row.key.as_deref());
         EVENTS_TABLE.cells([
-            event_link(file_index, row.seq),
+            outbox.event_link(row.seq),
             topic,
             key,
             relative_time(row.since.0),
@@ -57,10 +59,10 @@ pub(super) async fn unrouted(
         ])
     };
 
-    let page_url = |after: &str| outbox_url("/unrouted", file_index, &[("topic", &query.topic), ("after", after)]);
+    let page_url = |after: &str| outbox.url("/unrouted", &[("topic", &query.topic), ("after", after)]);
     let first_page_url = (query.after > 0).then(|| page_url(""));
     let next_page_url = list_page.next.map(|seq| page_url(&seq.to_string()));
-    let file_picker = files(&admin, file_index);
+    let file_picker = files(&admin, &outbox);
 
     let body = html! {
         p class="lead" {
@@ -79,8 +81,7 @@ pub(super) async fn unrouted(
             }))
         }
         @if summary.unrouted.len() > TOPICS_MAX {
-            p { "Only the " (TOPICS_MAX) " largest of " (summary.unrouted.len()) " topics are shown. "
-                a href="/api/status" { "The API lists them all." } }
+            p { "Only the " (TOPICS_MAX) " largest of " (summary.unrouted.len()) " topics are shown. Filter to see another." }
         }
         h2 { (format_count(list_page.total, "unrouted event")) }
         @if !list_page.rows.is_empty() {
@@ -88,5 +89,5 @@ pub(super) async fn unrouted(
         }
         (pager(first_page_url, next_page_url))
     };
-    Ok(page("/unrouted", "Unrouted events", &body))
+    Ok(page("/unrouted", &outbox.title("Unrouted events"), &body))
 }

@@ -173,14 +173,13 @@ async fn a_form_shows_what_would_be_done_and_does_it_when_confirmed() {
     assert!(text.contains("<del>- {}</del>") && text.contains("<ins>+   &quot;a&quot;: 1</ins>"), "{text}");
     assert!(text.contains("name=\"payload\" value=\"{&quot;a&quot;:1}\""), "{text}");
     assert_eq!(number(&file, "SELECT count(*) FROM litepost_outbox"), 2, "looking wrote");
-    let done = send("payload=%7B%22a%22%3A1%7D&confirmed=yes&reason=typo").await.unwrap();
-    assert_eq!(
-        (done.status(), done.headers()["location"].to_str().unwrap()),
-        (StatusCode::SEE_OTHER, "../../audit?file=0&done=true")
-    );
+    let done = send("payload=%7B%22a%22%3A1%7D&confirmed=yes&reason=typo&back=/dead%3Fdone%3Dtoo").await.unwrap();
+    assert_eq!(done.status(), StatusCode::SEE_OTHER);
     assert_eq!(number(&file, "SELECT payload = '{\"a\":1}' FROM litepost_outbox WHERE seq = 3"), 1);
-    let (_, page) = get(&format!("{base}/audit?file=0&done=true")).await;
-    assert!(page.contains("Done.") && page.contains("typo"), "{page}");
+
+    let (_, page) = get(done.url().join(done.headers()["location"].to_str().unwrap()).unwrap().as_str()).await;
+    assert!(page.contains("Replayed 1 dead letter.") && page.contains("<h2>1 dead letter"), "{page}");
+    assert!(get(&format!("{base}/audit")).await.1.contains("typo"));
 }
 
 /// Between looking and confirming the world goes on.
@@ -298,7 +297,10 @@ async fn the_preview_of_an_overtaken_replay_offers_to_send_it_out_of_order() {
     rusqlite::Connection::open(&file).unwrap().execute_batch(overtake).unwrap();
     let base = served(admin(file.clone(), None, 60_000)).await;
     let submit = async |page: &str, button: &str| {
-        let form = page.split("<form").find(|form| form.contains("act/dead/replay\"") && form.contains(button));
+        let form = page.split("<form").find(|form| {
+            ["act/dead/replay\"", "act/dead/replay?"].iter().any(|target| form.contains(target))
+                && form.contains(button)
+        });
         let (form, _) = form.and_then(|form| form.split_once("</form>")).unwrap_or_else(|| panic!("{page}"));
         let request = Client::new().post(format!("{base}/act/dead/replay")).header("origin", &base);
         request.body(hidden_fields(form)).send().await.unwrap().text().await.unwrap()

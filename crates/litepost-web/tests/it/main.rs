@@ -92,7 +92,8 @@ async fn every_page_is_there_and_no_payload_is_markup() {
         let text = answer.text().await.unwrap();
         assert!(text.contains("<main id=\"main\">") && !text.contains("<script>alert"), "{page}: {text}");
         assert!(!text.contains("http://") && !text.contains("https://"), "{page} asks elsewhere: {text}");
-        assert!(!text.contains("=\"/"), "{page} has a link that leaves a proxy's path prefix: {text}");
+        let has_absolute_link = text.replace("value=\"/", "").contains("=\"/");
+        assert!(!has_absolute_link, "{page} has a link that leaves a proxy's path prefix: {text}");
     }
     assert!(get(&format!("{base}/events/0/1")).await.1.contains("&lt;script&gt;"));
     assert!(get(&format!("{base}/")).await.1.contains("data-destination=\"shop.hook\""));

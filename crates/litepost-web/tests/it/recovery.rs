@@ -80,6 +80,6 @@ async fn all_pending_events_are_skipped() {
     assert_eq!(post(&base, "destinations/skip", &both).await.0, StatusCode::BAD_REQUEST);
     let body = json!({ "destination": "shop.hook", "all": true });
     let response = preview_and_run(&file, &base, "destinations/skip", body).await;
-    assert_eq!(response, json!({ "dry_run": false, "skipped": [1, 2] }));
+    assert_eq!(response, json!({ "dry_run": false, "due": 2, "scheduled": 0, "skipped": [1, 2] }));
     assert_eq!(number(&file, "SELECT count(*) FROM litepost_skip"), 2);
 }

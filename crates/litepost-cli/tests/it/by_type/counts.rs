@@ -38,11 +38,7 @@ fn each_event_counts_under_its_own_type(queue: &JobQueue) {
     );
     assert_contains(
         &relay.get("/destinations/0/shop.jobs").1,
-        &[
-            "events?file=0&amp;type=ship",
-            "dead?file=0&amp;destination=shop.jobs&amp;type=fatal\">2<",
-            "this relay's calls",
-        ],
+        &["&amp;type=ship\">ship<", "&amp;destination=shop.jobs&amp;type=fatal\">2<", "this relay's calls"],
     );
     assert_eq!(relay.terminate(), Some(0));
 

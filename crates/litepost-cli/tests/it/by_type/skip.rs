@@ -21,6 +21,9 @@ fn a_skip_takes_the_pending_events_of_one_type(queue: &JobQueue) {
     let skipped =
         |arguments: &[&str]| queue.project.json(&[&["skip", "shop.jobs"], arguments].concat())["skipped"].take();
     assert_eq!(skipped(&["--type", "sync", "--dry-run"]), json!([3, 5, 7, 8]));
+    let dry_run = ["skip", "shop.jobs", "--type", "sync", "--dry-run"];
+    assert_contains(&queue.project.good(&dry_run), &["would skip 4 events (3 due, 1 scheduled)"]);
+    assert_eq!(["due", "scheduled"].map(|name| queue.project.json(&dry_run)[name].take()), [3, 1]);
     assert_eq!(skipped(&["--type", "sync", "--key", "order", "--dry-run"]), json!([3]));
     assert_eq!(skipped(&["--t", "jobs", "--dry-run"]), json!([2, 3, 4, 5, 6, 7, 8]));
     for conflicting in ["--all", "3"] {
@@ -65,7 +68,10 @@ fn the_api_and_the_dashboard_skip_by_type() {
 
     assert_contains(&relay.get("/destinations/0/shop.jobs").1, &["name=\"type\""]);
     let page = preview(&mut relay, "destinations/skip", "destination=shop.jobs&seqs=&topic=&key=&type=sync");
-    assert_contains(&page, &["the events of type sync in", "<h2>2 events", "name=\"type\" value=\"sync\""]);
+    assert_contains(
+        &page,
+        &["the events of type sync in", "nothing to do", "Skip the 2 scheduled events", "name=\"type\" value=\"sync\""],
+    );
 
     let mut skip = |mut body: Value| {
         body["destination"] = "shop.jobs".into();

@@ -367,7 +367,7 @@ fn the_dashboard_offers_to_replay_several_held_keys_and_links_to_their_events() 
 
     let (_, page) = relay.get("/blocked");
     assert!(page.contains("Replay all held keys of shop.copy in order"), "{page}");
-    assert!(page.contains("/events/0/1\"") && !page.contains("/events/0/3\""), "{page}");
+    assert!(page.contains("/events/shop.db/1\"") && !page.contains("/events/shop.db/3\""), "{page}");
 
     let (status, body) = relay.request("POST", "/api/dead/replay-in-order", r#"{"destination": "shop.copy"}"#);
     assert_eq!(status, 200, "{body}");
