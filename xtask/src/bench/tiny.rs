@@ -23,7 +23,7 @@ const TIMEOUT: [&str; 3] = ["timeout", "--kill-after=10", "15m"];
 const NAMED_PARTS: [(&str, &str); 3] = [("brokers", "sqs sns"), ("drain", "--curve"), ("drain", "--curves")];
 
 /// Every script, with the number of binaries that it takes and the arguments for its sizes.
-const SCRIPTS: [(&str, usize, &str); 21] = [
+const SCRIPTS: [(&str, usize, &str); 22] = [
     (PUSH, 0, "--turns 100 --backlog 0 1000"),
     ("clients/python/benches/writer_bad_link.py", 1, "--seconds=1"),
     ("clients/python/benches/writer_drain.py", 1, "--rows=500 --turns=1"),
@@ -33,6 +33,7 @@ const SCRIPTS: [(&str, usize, &str); 21] = [
     ("tests/bench/deferred.py", 1, "1"),
     ("tests/bench/expressions.py", 1, ""),
     ("tests/bench/flash_wear.py", 1, ""),
+    ("tests/bench/incident.py", 1, ""),
     ("tests/bench/isolation.py", 1, "--seconds=1 --keys=20 --rounds=1"),
     ("tests/bench/jobs.py", 1, ""),
     ("tests/bench/many_sources.py", 1, "--files=20 --seconds=1 --copied-files=2 --rows=100 --rounds=1"),
