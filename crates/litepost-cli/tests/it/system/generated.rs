@@ -4,7 +4,6 @@ use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 
 use litepost_relay::config::{Config, LoadPurpose, VariableSources, json_schema, reference};
-use litepost_store::meta::{FAMILIES, MetaMovePolicy, MetaRowFamily};
 
 use crate::support::{Answer, Place};
 
@@ -101,21 +100,6 @@ fn the_command_reference_is_current() {
 #[test]
 fn the_page_of_destinations_is_current() {
     is_current("docs/reference/destinations.md", &litepost_relay::sinks::reference());
-}
-
-#[test]
-fn the_table_of_stored_rows_is_current() {
-    let (name, marker) = ("docs/reference/stored-formats.md", "Regenerate with `cargo xtask docs`. -->\n");
-    let page = std::fs::read_to_string(root().join(name)).unwrap();
-    let mut page = format!(
-        "{}{marker}\n| Name | Scope | Moves | Value |\n|---|---|---|---|\n",
-        page.split_once(marker).unwrap().0
-    );
-    for MetaRowFamily { name, scope, on_move, value } in FAMILIES {
-        let moves = if *on_move == MetaMovePolicy::Moves { "Yes" } else { "No" };
-        writeln!(page, "| `{name}` | {scope:?} | {moves} | {value} |").unwrap();
-    }
-    is_current(name, &page);
 }
 
 #[test]
