@@ -253,6 +253,10 @@ def failures_in(database: str) -> None:
         report(f"{store}: for dead jobs", dead, success)
         report(f"{store}: for those with a hook", cpu_until("delivered", lambda: app.enqueue(count, "hooked")), success)
 
+        scheduling = elapsed(lambda: cpu_until("acked", lambda: app.enqueue(count, "remind", due=NEXT_MONTH)))
+        skipping = elapsed(lambda: app.command("skip", "a.out", "--type", "remind"))
+        report(f"{store}: seconds for skipping scheduled jobs, and for scheduling them", skipping, scheduling)
+
 
 def failures() -> None:
     failures_in("a.db")
@@ -317,7 +321,11 @@ def bulk() -> None:
 
 def scheduled_costs(count: int) -> dict[str, float]:
     with new_app(FILE_SINK) as app:
-        app.enqueue(count, "remind", due=NEXT_MONTH)
+        # The ids of one statement have one time, by which `where` searches.
+        for _ in range(count // size(1_000)):
+            app.enqueue(size(1_000), "remind", due=NEXT_MONTH)
+        with contextlib.closing(sqlite3.connect(app.folder / "a.db")) as db:
+            (event_id,) = db.execute("SELECT id FROM litepost_outbox WHERE seq = ?", [count // 2]).fetchone()
         app.start()
         app.wait_for("acked", count)
 
@@ -327,7 +335,7 @@ def scheduled_costs(count: int) -> dict[str, float]:
 
         costs = {path: min(request_cpu(path) for _ in range(2)) for path in ("/ready", "/metrics")}
         app.stop()
-        for command in ("status", "retry a.out", "scheduled", f"where {count // 2}"):
+        for command in ("status", "retry a.out", "scheduled", f"where {event_id}"):
             costs[command.split()[0]] = elapsed(partial(app.command, *command.split()), children_cpu, 3)
 
         rows = "SELECT count(*) FROM litepost_blocked WHERE destination = 'a.out' AND lane = 0 AND state = 'scheduled'"

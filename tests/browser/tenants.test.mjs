@@ -107,8 +107,14 @@ test("the empty list of blocked keys leads to the dead letters, whose replay ret
   await page.getByText("Replayed 1 dead letter.").waitFor();
   assert.ok(page.url().startsWith(origin), page.url());
 
-  const open = (tenant) => sql(tenant, "SELECT count(*) FROM litepost_dead WHERE replayed_at IS NULL");
-  assert.deepEqual(TENANTS.map(open), ["1", "0", "1"]);
+  await page.getByRole("navigation").getByRole("link", { name: "Dead letters" }).click();
+  await press("Discard all that match…");
+  await press("Confirm");
+  await page.getByRole("heading", { name: "0 dead letters" }).waitFor();
+  assert.match(await page.getByRole("heading", { level: 1 }).innerText(), /acme\.db/);
+
+  const open = (tenant) => sql(tenant, "SELECT count(*) FROM litepost_dead WHERE coalesce(replayed_at, discarded_at) IS NULL");
+  assert.deepEqual(TENANTS.map(open), ["0", "0", "1"]);
 });
 
 test("a skip of a type takes the due jobs, and offers the scheduled ones", async () => {
@@ -178,6 +184,23 @@ test("beside a long job a pause takes effect, and a skip shows the call that it 
   await press("Confirm");
   await until("the invoice runs", () => calls().includes("invoice paused"));
   assert.deepEqual(calls().slice(-2), ["export long", "invoice paused"]);
+});
+
+test("without JavaScript, the page of a waiting action reloads until that is done", async () => {
+  writeFileSync(join(folder, "slow"), "");
+  enqueue("initech", "export", "plain");
+  await until("the export runs", () => calls().includes("export plain"));
+
+  const plain = await browser.newPage({ javaScriptEnabled: false });
+  await plain.goto(`${server.base}/destinations/initech.db/shop.jobs`);
+  await plain.getByLabel("Only this type").fill("remind");
+  await press("Skip…", plain);
+  await press("Skip the 1 scheduled event instead…", plain);
+  await press("Confirm", plain);
+  await plain.getByRole("heading", { name: "Waiting" }).waitFor();
+
+  rmSync(join(folder, "slow"));
+  await plain.getByText("Skipped 1 scheduled event.").waitFor();
 });
 
 test("a form with a mistake answers with a page that leads back", async () => {

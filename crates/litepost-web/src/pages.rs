@@ -225,6 +225,11 @@ fn post_form(action: &str, hidden: &[(&str, &str)], fields: &Markup, button: &st
     }
 }
 
+/// Makes the forms in `body` return to `address`, instead of the address that was requested.
+fn returning_to(address: &str, body: &Markup) -> Markup {
+    PreEscaped(body.0.replace(BACK_FIELD, &html! { input type="hidden" name="back" value=(address); }.0))
+}
+
 /// A field of a form.
 fn field(name: &str, label: &str, value: &str, kind: &str) -> Markup {
     html! { label { (label) " " input type=(kind) name=(name) value=(value); } }

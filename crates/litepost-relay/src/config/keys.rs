@@ -312,7 +312,7 @@ keys! {
         /// Column types in the target that replace those of the [type map](replication.md#types).
         #[default = "none"]
         types: ColumnTypes,
-        /// Allows replacing the rows of target tables that litepost did not create, or that were cut over.
+        /// Allows replacing the rows of target tables that litepost did not create.
         #[default = "false"]
         overwrite: bool,
         /// Drops a table that litepost created, or a column of one, when the source drops it.

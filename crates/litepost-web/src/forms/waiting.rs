@@ -95,6 +95,7 @@ fn render_page(admin: &AdminState, action: &Action) -> Markup {
 
     let body = html! {
         p class="lead" { (request.route.summary) ". This applies to " (request.subject) "." }
+        @if !has_given_up { noscript { meta http-equiv="refresh" content="3"; } }
         div id="waiting" data-live {
             p class="notice warn" {
                 @if has_given_up { "The action has stopped waiting, and is not done. Delivery continues." }

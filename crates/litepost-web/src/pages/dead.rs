@@ -157,6 +157,9 @@ async fn dead(
         @if letters.is_empty() { p { "No dead letter matches." } } @else { (table(&query, &letters, &previews)) }
         (pager(query.before.map(|_| query.link(query.same_error_as, None)), next))
     };
+
+    // Without its outbox, the address would lead to another tenant once this one has no dead letters.
+    let body = super::returning_to(&query.link(query.same_error_as, query.before), &body);
     Ok(page("/dead", &query.outbox.title("Dead letters"), &body))
 }
 
