@@ -157,8 +157,11 @@ async fn may_concern_jobs(letters: &[DeadLetter], reader: &ReaderHandle) -> Resu
     }
 
     for letters in letters.chunks(FETCH_EVENTS_MAX) {
-        let seqs: Vec<Seq> = letters.iter().map(|letter| letter.seq).collect();
-        if reader.fetch(seqs).await?.iter().any(|event| jobs::is_tracked(event.headers.as_deref())) {
+        let mut seqs: Vec<Seq> = letters.iter().map(|letter| letter.seq).collect();
+        seqs.sort_unstable();
+
+        let events = reader.fetch(seqs).await?;
+        if events.len() < letters.len() || events.iter().any(|event| jobs::is_tracked(event.headers.as_deref())) {
             return Ok(true);
         }
     }

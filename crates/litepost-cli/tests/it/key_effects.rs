@@ -205,6 +205,7 @@ fn check_refuses_two_sinks_that_give_an_event_to_the_same_handler() {
         ("", "topics = ['slow']", true),
         ("topics = ['jobs.*']", "topics = ['mail', '*.slow']; connection.cwd = './'", true),
         ("", "where = \"type = 'export'\"", true),
+        ("where = \"payload ->> 'paid' = 'true'\"", "", true),
         ("topics = ['jobs']", "topics = ['slow']", false),
         ("topics = ['*.fast']", "topics = ['*.slow']", false),
         ("where = \"type <> 'export'\"", "where = \"type = 'export'\"", false),

@@ -55,7 +55,7 @@ impl ReaderHandle {
         self.ask(|reply| ReaderRequest::Read { after, fresh, era, reply }).await
     }
 
-    /// These rows, or the first few of them when they are large.
+    /// The rows at these ascending positions, or the first few of them when they are large.
     pub(crate) async fn fetch(&self, seqs: Vec<Seq>) -> Result<Vec<EventRef>, OutboxError> {
         let era = self.era;
         self.ask(|reply| ReaderRequest::Fetch { seqs, era, reply }).await

@@ -39,7 +39,6 @@ pub(super) fn advice(spec: &AppSpec, app: &App) -> Vec<ConfigProblem> {
     }
 
     problems.extend(level_advice(&spec.level, &app_routes));
-    problems.extend(shared_handlers::errors(spec));
     problems
 }
 

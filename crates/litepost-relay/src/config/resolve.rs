@@ -157,6 +157,7 @@ pub(crate) fn resolve(
     }
     if !skip_connections {
         problems.extend(super::file_sinks::shared_path_errors(&specs, folder));
+        problems.extend(specs.iter().flat_map(super::effects::shared_handlers::errors));
     }
     apps
 }

@@ -7,7 +7,7 @@ use crate::config::reader::TomlNode;
 use crate::config::spec::{AppSpec, TargetSpec};
 
 /// One error for each sink that overlaps with an earlier one.
-pub(super) fn errors(spec: &AppSpec) -> Vec<ConfigProblem> {
+pub(in crate::config) fn errors(spec: &AppSpec) -> Vec<ConfigProblem> {
     let handlers: Vec<_> = handler_sinks(spec).collect();
 
     let errors = handlers.iter().enumerate().filter_map(|(index, sink)| {
