@@ -360,6 +360,8 @@ impl StoreError {
             Self::Io { .. } => hint!("check the disk and the system log"),
             Self::Corrupt { .. } => CORRUPT_HINT.into(),
             Self::Sqlite { .. } => hint!("see https://sqlite.org/rescode.html for the code"),
+            // Only a migration that cannot get a lock raises such an error itself.
+            Self::Unavailable { reason, .. } if reason.starts_with("litepost:") => LOCKED_HINT.into(),
             Self::Unavailable { .. } => {
                 hint!("check the database URL, and that the server is running and accepts writes")
             }
