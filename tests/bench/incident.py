@@ -273,7 +273,7 @@ def delayed() -> None:
             wait_until(lambda: app.sql("SELECT count(owner) FROM litepost_cursor"))
             undelayed = elapsed(lambda: (app.enqueue(count, "e"), app.wait_for("delivered", count)), descendants_cpu)
 
-            due = time.time() + 2 + count / 4_000
+            due = time.time() + 3 + count / 1_500
             app.enqueue(count, "e", due=str(int(due * 1000)))
             app.wait_for("acked", 2 * count)
             if has_statistics:
@@ -410,7 +410,8 @@ def tenants() -> None:
         opening = elapsed(open_all, time.process_time, 3)
         for command in ("migrate", "status", "scheduled", "blocked", "dead list", "pause a.out", "resume a.out"):
             seconds = elapsed(partial(app.command, *command.split()), children_cpu)
-            report(f"CPU for {command}, and for opening the tenants", seconds, opening, 3 if command == "migrate" else None)
+            limit = 3 if command == "migrate" else None
+            report(f"CPU for {command}, and for opening the tenants", seconds, opening, limit)
 
         app.start()
         time.sleep(2 if IS_QUICK else 15)

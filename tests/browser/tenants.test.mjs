@@ -51,7 +51,8 @@ connection = { command = ${JSON.stringify([process.execPath, join(import.meta.di
   mkdirSync(join(folder, "tenants"));
   for (const [name, text] of Object.entries({ "litepost.toml": config, broken: "", calls: "" }))
     writeFileSync(join(folder, name), text);
-  for (const tenant of TENANTS) execFileSync(binary, ["migrate", "--database", `tenants/${tenant}.db`], { cwd: folder });
+  for (const tenant of TENANTS)
+    execFileSync(binary, ["migrate", "--database", `tenants/${tenant}.db`], { cwd: folder });
 
   server = await startRelay(folder);
   browser = await launch();
@@ -99,7 +100,10 @@ test("the empty list of blocked keys leads to the dead letters, whose replay ret
   await page.getByText("3 events were not delivered").waitFor();
 
   rmSync(join(folder, "broken"));
-  await page.locator("#dead-letters").getByRole("link", { name: /globex/ }).click();
+  await page
+    .locator("#dead-letters")
+    .getByRole("link", { name: /globex/ })
+    .click();
   const origin = page.url();
   await press("Replay group…", rowOf("charge").first());
   assert.match(await page.getByRole("status").first().innerText(), /This will replay 1 dead letter.*globex\.db/);
@@ -113,7 +117,8 @@ test("the empty list of blocked keys leads to the dead letters, whose replay ret
   await page.getByRole("heading", { name: "0 dead letters" }).waitFor();
   assert.match(await page.getByRole("heading", { level: 1 }).innerText(), /acme\.db/);
 
-  const open = (tenant) => sql(tenant, "SELECT count(*) FROM litepost_dead WHERE coalesce(replayed_at, discarded_at) IS NULL");
+  const open = (tenant) =>
+    sql(tenant, "SELECT count(*) FROM litepost_dead WHERE coalesce(replayed_at, discarded_at) IS NULL");
   assert.deepEqual(TENANTS.map(open), ["0", "0", "1"]);
 });
 
@@ -172,7 +177,10 @@ test("beside a long job a pause takes effect, and a skip shows the call that it 
   await page.getByLabel("Only this type").fill("remind");
   await press("Skip…");
   await press("Confirm");
-  await page.locator("#waiting").getByRole("row", { name: /export/ }).waitFor();
+  await page
+    .locator("#waiting")
+    .getByRole("row", { name: /export/ })
+    .waitFor();
   await page.getByRole("button", { name: /Go on waiting/ }).click();
   await page.getByText(/gives up waiting in 1[45]/).waitFor();
 

@@ -30,7 +30,7 @@ const MESSAGE_CHARS_MAX = 300;
 function encode(value, what, maxBytes) {
   const refusal = `the ${what} was not stored`;
   try {
-    const text = json(value, refusal);
+    const text = json(value, refusal, { keepsNumbers: true });
     const bytes = Buffer.byteLength(text);
     return bytes <= maxBytes
       ? { text }
@@ -83,7 +83,7 @@ function withCall(event, attempt, signal, progress) {
   return Object.defineProperties(event, {
     attempt: { value: attempt },
     signal: { get: signal },
-    progress: { value: progress ?? ignoreProgress },
+    progress: { value: progress ?? ignoreProgress, writable: true },
   });
 }
 

@@ -1,5 +1,5 @@
 // Keeps the integers of JSON that a Number cannot hold exactly.
-// Invariant: such an integer is read as a string of its digits, and a Number of that size is written with an exponent.
+// Invariant: such an integer is read as a string of its digits, and a job's Number of that size is written with an exponent.
 "use strict";
 
 // The smallest unsafe integer has this many digits.

@@ -153,9 +153,10 @@ function loss(value, original) {
 /**
  * @param {unknown} document
  * @param {string} what
+ * @param {{ keepsNumbers?: boolean }} [options] whether Node.js must read a large Number back as one; other readers need its digits
  * @returns {string}
  */
-function json(document, what) {
+function json(document, what, { keepsNumbers = false } = {}) {
   /** @type {(this: Record<string, unknown>, name: string, value: unknown) => unknown} */
   const replacer = function (name, value) {
     // An undefined property is omitted. An undefined array element would become null, and is refused.
@@ -168,7 +169,7 @@ function json(document, what) {
     }
     text(name, `${what}: a property name`);
     if (typeof value === "bigint") return Number(value);
-    return isUnsafeInteger(value) ? rawNumber(value) : value;
+    return keepsNumbers && isUnsafeInteger(value) ? rawNumber(value) : value;
   };
   return JSON.stringify(document, replacer);
 }

@@ -58,14 +58,14 @@ test("returned work ends before the event counts as delivered, and its error fai
   );
 });
 
-test("no integer is rounded, and a Number stays a number", async (t) => {
+test("no integer is rounded, and a job's Number stays a number", async (t) => {
   const app = shop(t, "show");
   const written =
     '[1234567890123456789, -9007199254740993, 9007199254740991, 0.12345678901234568, "1234567890123456789"]';
   const numbers = { sizes: [2 ** 53, -1.7e18, 1e300] };
   const expected = [
     ["1234567890123456789", "-9007199254740993", 9007199254740991, 0.12345678901234568, "1234567890123456789"],
-    numbers,
+    { sizes: ["9007199254740992", "-1700000000000000000", 1e300] },
     numbers,
   ];
   const write = () =>

@@ -23,7 +23,7 @@ def read(path: Path, environment: Mapping[str, str]) -> dict[str, str]:
     if not path.is_file():
         return {}
     data = path.read_bytes()
-    text = re.sub(r"\r\n?", "\n", data.decode(json.detect_encoding(data), "replace")) + "\n"
+    text = re.sub(r"\r\n?", "\n", data.decode(json.detect_encoding(data), "replace")).lstrip("\ufeff") + "\n"
     found: dict[str, str | None] = {}
     position = 0
     while position < len(text):
