@@ -106,8 +106,8 @@ impl ApiError {
 
     /// A request that the OpenAPI document rules out.
     pub(crate) fn malformed(status: StatusCode, message: String) -> Self {
-        Self::new(status, &message, "see /api/openapi.json")
-            .on_page(format!("This address or form is not valid: {message}."))
+        let page_text = format!("This address or form is not valid: {message}.");
+        Self::new(status, message, "see /api/openapi.json").on_page(page_text)
     }
 }
 

@@ -105,7 +105,7 @@ async fn search_all(admin: &AdminState, query: &EventSearchParams) -> Result<Mar
     outboxes_with_more.dedup_by_key(|outbox| outbox.index);
 
     Ok(html! {
-        (read_failures(errors.iter().map(|(name, error)| (*name, error)).collect()))
+        (read_failures(&errors.iter().map(|(name, error)| (*name, error)).collect::<Vec<_>>()))
         @if matches.is_empty() && !outboxes_with_more.is_empty() { p { "None of the newest events matches." } }
         @else { (render_table(admin, &matches, query, /* has_outbox */ true).await?) }
         @if !outboxes_with_more.is_empty() {
@@ -153,7 +153,7 @@ async fn render_table(
                 relative_time(event.created_at.0),
                 html! { (size(event.payload_bytes.unsigned_abs())) },
             ];
-            rows.push(EVENTS.cells_with_outbox(outbox_link, cells));
+            rows.push(EVENTS.cells_with_outbox(outbox_link.as_ref(), cells));
         }
     }
 

@@ -50,13 +50,13 @@ impl<const N: usize> HtmlTable<N> {
         self.cells_with_outbox(None, cells)
     }
 
-    pub(super) fn cells_with_outbox(&self, outbox: Option<Markup>, cells: [Markup; N]) -> Markup {
+    pub(super) fn cells_with_outbox(&self, outbox: Option<&Markup>, cells: [Markup; N]) -> Markup {
         let Self(_, columns) = self;
         html! {
             @for (index, ((heading, class), cell)) in columns.iter().zip(cells).enumerate() {
                 @if index == 0 {
                     th scope="row" class=(class) { (cell) }
-                    @if let Some(outbox) = &outbox { td class="text" data-label="Outbox" { (outbox) } }
+                    @if let Some(outbox) = outbox { td class="text" data-label="Outbox" { (outbox) } }
                 } @else { td class=(class) data-label=(heading) { (cell) } }
             }
         }
@@ -66,11 +66,11 @@ impl<const N: usize> HtmlTable<N> {
 /// One notice for each outbox that cannot be read, up to a limit.
 pub(super) fn unreadable_outboxes(outboxes: &[OutboxStatus]) -> Markup {
     let errors = outboxes.iter().filter_map(|outbox| Some((&outbox.database, outbox.error.as_ref()?)));
-    read_failures(errors.collect())
+    read_failures(&errors.collect::<Vec<_>>())
 }
 
 /// As [`unreadable_outboxes`], for pairs of a name and an error.
-pub(super) fn read_failures(errors: Vec<(&String, &String)>) -> Markup {
+pub(super) fn read_failures(errors: &[(&String, &String)]) -> Markup {
     html! {
         @for (name, error) in errors.iter().take(NAMED_OUTBOXES_MAX) {
             p role="alert" class="notice bad" { (name) " cannot be read: " (text::clip(error, WARNING_CHARACTERS_MAX)) }

@@ -218,7 +218,7 @@ impl WaitingPage {
         cells: [Markup; N],
     ) -> Markup {
         let link = || html! { a href=(row.outbox.url(self.path(), &self.filter_parameters())) { (row.outbox.name) } };
-        table.cells_with_outbox(self.covers_several_outboxes().then(link), cells)
+        table.cells_with_outbox(self.covers_several_outboxes().then(link).as_ref(), cells)
     }
 
     pub(super) fn render_pager(&self) -> Markup {
