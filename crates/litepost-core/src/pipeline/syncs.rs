@@ -47,7 +47,8 @@ impl Pipeline {
     /// Holds a group until the decision that was just made about it is on disk.
     pub(super) fn require_sync(&mut self, group_hash: u64, now: ClockReading) {
         let sync_wait = self.unsaved.sync_wait_mut();
-        if self.workers.is_none() || self.config.watermark {
+        // Under a rate limit, events that pass the waiting groups would only be refused too.
+        if self.workers.is_none() || self.config.watermark || self.throttle.is_recent() {
             return sync_wait.hold_lane();
         }
         sync_wait.group_hashes.insert(group_hash);

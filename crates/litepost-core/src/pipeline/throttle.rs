@@ -48,6 +48,11 @@ struct ThrottledDelivery {
 }
 
 impl ThrottleState {
+    /// Whether the destination has throttled a request recently.
+    pub(super) fn is_recent(&self) -> bool {
+        self.debt > 0
+    }
+
     /// Records that the destination has answered a delivery, which reduces the debt from throttled requests.
     pub(super) fn record_answer(&mut self) {
         self.has_granted_probes = false;
