@@ -61,6 +61,6 @@ async fn events_of_several_batches_are_written_in_order_or_not_at_all() {
     tx.commit().await.unwrap();
 
     assert_eq!(versions, (1..=2_090).map(Some).chain([None; 10]).collect::<Vec<_>>());
-    let rows = client.query("SELECT payload FROM litepost_outbox ORDER BY arrival", &[]).await.unwrap();
+    let rows = client.query_typed("SELECT payload FROM litepost_outbox ORDER BY arrival", &[]).await.unwrap();
     assert!(rows.iter().map(|row| row.get::<_, String>(0)).eq((0..2_090).map(|number| number.to_string())));
 }

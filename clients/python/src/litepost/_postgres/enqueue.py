@@ -21,7 +21,8 @@ _ENQUEUE = (
     "SELECT event_id, event_version FROM litepost_enqueue($1::text, $2::bytea, $3::boolean, $4::text, $5::text, "
     "$6::text, $7::bigint, $8::boolean, $9::text, $10::text, $11::bigint, $12::bigint, $13::text)"
 )
-# Takes the same values for many events, as a JSON array of arrays with the payloads in hexadecimal. Every driver can send that.
+# Takes the same values for many events, as a JSON array of arrays with the payloads in hexadecimal.
+# Every driver can send that.
 _ENQUEUE_MANY = (
     "SELECT event_id, event_version FROM jsonb_array_elements($1::text::jsonb) WITH ORDINALITY AS events (v, n), "
     "litepost_enqueue(v->>0, decode(v->>1, 'hex'), (v->>2)::boolean, v->>3, v->>4, v->>5, (v->>6)::bigint, "

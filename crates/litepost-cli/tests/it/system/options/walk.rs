@@ -204,7 +204,9 @@ impl<'a, I: Interface> Walk<'a, I> {
     fn try_handover(&mut self, mode: &str) {
         let succeeds_while_leased = |arguments: &str| {
             self.fixture.lease_lanes();
-            self.run(&format!("{mode} {} {arguments}", I::NO_WAIT)).response.has_succeeded
+            let response = self.run(&format!("{mode} {} {arguments}", I::NO_WAIT)).response;
+            // The API's pause reports that it has not got the lanes, instead of failing.
+            response.has_succeeded && !response.output.contains("still_running")
         };
         if succeeds_while_leased("") {
             return;
