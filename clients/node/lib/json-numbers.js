@@ -4,7 +4,8 @@
 
 // The smallest unsafe integer has this many digits.
 const LONG_DIGITS = /\d{16}/;
-const INTEGER = /^-?\d+$/;
+// An escape, a quote, or a long integer that is neither part of another number nor in the place of a name.
+const TOKEN = /\\.|"|(?<![\d.eE+-])-?[1-9]\d{15,}(?![\d.eE]|\s*:)/g;
 
 /**
  * @param {unknown} value
@@ -24,13 +25,16 @@ function rawNumber(number) {
 }
 
 /**
- * @param {string} _name
- * @param {unknown} value
- * @param {{ source?: string }} [context]
+ * Puts each unsafe integer of a JSON text in quotes. A reviver would overflow the stack in a deeply nested value.
+ * @param {string} text
  */
-function keepDigits(_name, value, context) {
-  const source = typeof value === "number" && !Number.isSafeInteger(value) ? (context?.source ?? "") : "";
-  return INTEGER.test(source) ? source : value;
+function quoteUnsafeIntegers(text) {
+  let isInString = false;
+  return text.replace(TOKEN, (token) => {
+    if (token === '"') isInString = !isInString;
+    const isInteger = !isInString && token !== '"';
+    return isInteger && !Number.isSafeInteger(Number(token)) ? `"${token}"` : token;
+  });
 }
 
 /**
@@ -39,8 +43,7 @@ function keepDigits(_name, value, context) {
  * @returns {any}
  */
 function parseJson(text) {
-  // A reviver makes parsing several times slower.
-  return LONG_DIGITS.test(text) ? JSON.parse(text, keepDigits) : JSON.parse(text);
+  return JSON.parse(LONG_DIGITS.test(text) ? quoteUnsafeIntegers(text) : text);
 }
 
 module.exports = { isUnsafeInteger, parseJson, rawNumber };

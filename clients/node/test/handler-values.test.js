@@ -5,6 +5,7 @@ const assert = require("node:assert/strict");
 const { test } = require("node:test");
 const { defineJobs, enqueue, migrate } = require("litepost");
 const { deliver } = require("litepost/testing");
+const { parseJson } = require("../lib/json-numbers.js");
 const { open } = require("./support.js");
 
 const HANDLERS = `
@@ -84,4 +85,18 @@ test("no integer is rounded, and a job's Number stays a number", async (t) => {
   await app.litepost("run", "--until-idle");
   const lines = app.read("calls").trim().split("\n");
   assert.deepEqual(JSON.parse(`[${lines.slice(-3)}]`), expected);
+});
+
+test("only integers get quotes, at any depth", () => {
+  const long = "12345678901234567890";
+  for (const unchanged of [`"\\" ${long}"`, `{"${long}": "-${long}"}`, `[${long}.5, ${long}e0, 0.${long}, 1e-${long}]`]) {
+    assert.deepEqual(parseJson(unchanged), JSON.parse(unchanged), unchanged);
+  }
+  assert.deepEqual(parseJson(`{"\\\\":${long},"a":[-${long} ]}`), { "\\": long, a: [`-${long}`] });
+  for (const invalid of [`0${long}`, `{${long} : 1}`, `"${long}`]) assert.throws(() => parseJson(invalid), SyntaxError);
+
+  const depth = 20_000;
+  let value = parseJson(`${"[".repeat(depth)}${long}${"]".repeat(depth)}`);
+  while (Array.isArray(value)) [value] = value;
+  assert.equal(value, long);
 });
