@@ -149,6 +149,8 @@ pub struct MigrationReport {
     pub from: Option<u32>,
     /// The version now.
     pub to: u32,
+    /// Whether an existing outbox got the objects for tracked jobs.
+    pub added_job_objects: bool,
 }
 
 /// The whole schema as SQL, for migration tools. Run it in one transaction, in a schema without litepost tables.
@@ -210,14 +212,17 @@ impl PostgresStore {
         }
 
         let new_version = producer_version(&tx)?;
+        let needs_job_objects = new_version == VERSION && !has_job_objects(&tx)?;
+        if needs_job_objects {
+            tx.execute_batch(MIGRATING, JOB_OBJECTS)?;
+        }
         if new_version == VERSION {
-            if !has_job_objects(&tx)? {
-                tx.execute_batch(MIGRATING, JOB_OBJECTS)?;
-            }
             tx.execute_batch(MIGRATING, MARK_EMPTIED_LOG_PRUNED)?;
         }
         tx.commit()?;
-        Ok(MigrationReport { from: old_version, to: new_version })
+
+        let added_job_objects = needs_job_objects && old_version.is_some();
+        Ok(MigrationReport { from: old_version, to: new_version, added_job_objects })
     }
 
     /// Inspects the schema, and changes nothing.

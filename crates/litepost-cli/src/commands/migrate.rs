@@ -82,6 +82,9 @@ struct MigrateOutput {
     created: bool,
     from: Option<u32>,
     to: u32,
+    /// Whether an existing outbox got the objects for tracked jobs.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    added_job_objects: bool,
     /// `None` for PostgreSQL.
     journal_mode: Option<String>,
     max_pending: Option<i64>,
@@ -243,6 +246,9 @@ fn print_results(command: &MigrateCommand, all: &[MigrateOutput], scope: &HintSc
             (true, _) => format!("created, schema version {}", done.to),
             _ if !done.repair.is_empty() => format!("repaired, schema version {}", done.to),
             (false, None) => format!("ready, schema version {}", done.to),
+            (false, Some(from)) if from == done.to && done.added_job_objects => {
+                format!("added the objects for tracked jobs, schema version {from}")
+            }
             (false, Some(from)) if from == done.to => format!("already up to date, schema version {from}"),
             (false, Some(from)) => format!("upgraded from schema version {from} to {}", done.to),
         };
@@ -285,6 +291,7 @@ fn migrate(path: &Path, create: bool, limit: Option<PendingLimit>, views: bool) 
     } else {
         connection::journal_mode(&connection)?
     };
+    let had_job_objects = litepost::schema::has_job_objects(&connection)?;
     let (migrated, repair) = litepost::schema::repair(&mut connection)?;
     if let Some(PendingLimit(limit)) = limit {
         litepost::schema::set_max_pending(&mut connection, limit)?;
@@ -298,6 +305,7 @@ fn migrate(path: &Path, create: bool, limit: Option<PendingLimit>, views: bool) 
         created,
         from: migrated.from,
         to: migrated.to,
+        added_job_objects: migrated.from.is_some() && !had_job_objects,
         journal_mode: Some(journal_mode),
         max_pending: litepost::schema::max_pending(&connection)?,
         repair,

@@ -22,6 +22,18 @@ fn a_new_file_is_made_and_a_second_run_changes_nothing() {
 }
 
 #[test]
+fn adding_the_objects_for_tracked_jobs_is_reported() {
+    let place = Place::new();
+    let connection = rusqlite::Connection::open(place.path("shop.db")).unwrap();
+    connection.execute_batch(&litepost::schema::ddl()).unwrap();
+    connection.execute_batch("DROP TABLE litepost_relay_job").unwrap();
+
+    let migrate = || place.good(&["migrate", "--database", "shop.db"]);
+    assert_eq!(migrate(), "shop.db: added the objects for tracked jobs, schema version 3, journal mode delete\n");
+    assert!(migrate().contains("already up to date"));
+}
+
+#[test]
 fn an_existing_database_keeps_everything_the_application_has_set() {
     let place = Place::new();
     let connection = rusqlite::Connection::open(place.path("app.db")).unwrap();

@@ -37,6 +37,8 @@ fn setup_commands_follow_the_state_of_the_schema() {
     let url = format!("{}?schema=printed", shop.server.url());
     let migrated = shop.good(&["migrate", "--database", &url]);
     assert!(migrated.contains("/postgres?search_path=\"printed\": already up to date"), "{migrated}");
+    shop.server.psql("DROP TABLE printed.litepost_relay_job CASCADE");
+    assert!(shop.good(&["migrate", "--database", &url]).contains("added the objects for tracked jobs"));
 
     shop.good(&["init", "new", "--database", shop.url(), "--systemd"]);
     let unit = shop.read("new/litepost.service");

@@ -33,6 +33,7 @@ pub(super) fn migrate(
         may_be_copy: true,
         from: versions.from,
         to: versions.to,
+        added_job_objects: versions.added_job_objects,
         journal_mode: None,
         max_pending: store.limit(litepost_postgres::EnqueueLimit::Pending)?,
         repair,
