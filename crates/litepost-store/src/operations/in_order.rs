@@ -356,6 +356,7 @@ fn replay_chunk(
                         &held_group,
                         &group.letters[newest_batch_start..],
                         key_positions,
+                        &mut budget,
                     )? =>
             {
                 // They become pending again at their own positions, newest first. The oldest releases the held events.

@@ -161,7 +161,7 @@ fn go_ahead(
 
     let has_pending_replay = selected.pending.iter().any(|event| event.dead_id.is_some());
     if let Some(blocked_group) = blocked_group.as_ref().filter(|_| !has_pending_replay)
-        && put_back::is_possible(&*tx, request, blocked_group, letters, chunk.key_positions)?
+        && put_back::is_possible(&*tx, request, blocked_group, letters, chunk.key_positions, &mut chunk.budget)?
     {
         let releases_group = true;
         return put_back::reinstate_letters(tx, blocked_group.clone(), letters, releases_group, &mut chunk.budget)

@@ -16,6 +16,7 @@ use super::{InOrderReplayRequest, all_holds, holds, letter_filter, malformed_let
 use crate::StoreError;
 use crate::admin::{BlockedGroupInLane, KeyFilter};
 use crate::dead::{DeadFilter, DeadSummary};
+use crate::operations::chunks::TransactionBudget;
 use crate::operations::replay::{read_unresolved_letter, replay_envelope, unknown_letter_error};
 use crate::operations::{OperationScope, refused};
 use crate::snapshot::{DeadRead, Snapshot};
@@ -241,8 +242,9 @@ fn select_in_held_group(
         require_replayable_in_order(snapshot, request, &held_group, letter)?;
     }
     // To put events back is to make them pending at their own positions, instead of appending copies.
+    let (mut key_positions, mut unused_budget) = (KeyPositions::default(), TransactionBudget::start());
     let can_put_back = ids_with_waiting_replay.is_empty()
-        && put_back::is_possible(snapshot, request, &held_group, &letters, &mut KeyPositions::default())?;
+        && put_back::is_possible(snapshot, request, &held_group, &letters, &mut key_positions, &mut unused_budget)?;
     let left_open_count = unresolved_count - count_unresolved(&letters);
     Ok(Some(InOrderReplayGroup {
         held_group: Some((held_group.lane, held_group.line)),

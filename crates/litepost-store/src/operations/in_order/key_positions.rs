@@ -8,6 +8,7 @@ use std::collections::HashMap;
 use litepost_core::{Seq, key_hash};
 
 use crate::StoreError;
+use crate::operations::chunks::TransactionBudget;
 use crate::operations::{OperationScope, cursors};
 use crate::snapshot::Snapshot;
 
@@ -30,12 +31,14 @@ struct LogPass {
 
 impl KeyPositions {
     /// The positions of the destination's stored events in `scope`, after `after` and up to `last`, and perhaps of others.
+    /// `budget` counts the range that has to be searched.
     pub(super) fn find(
         &mut self,
         snapshot: &dyn Snapshot,
         destination: &str,
         scope: &OperationScope,
         (mut after, last): (Seq, Seq),
+        budget: &mut TransactionBudget,
     ) -> Result<Vec<Seq>, StoreError> {
         let mut seqs = Vec::new();
         if let OperationScope::Key(key) = scope {
@@ -53,6 +56,7 @@ impl KeyPositions {
         }
 
         if after < last {
+            budget.add_scan(after, last);
             seqs.extend(snapshot.positions(destination, scope, after, last, u32::MAX)?);
         }
         Ok(seqs)

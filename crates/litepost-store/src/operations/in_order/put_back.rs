@@ -29,6 +29,7 @@ pub(super) fn is_possible(
     held_group: &BlockedGroupInLane,
     letters: &[DeadSummary],
     key_positions: &mut KeyPositions,
+    budget: &mut TransactionBudget,
 ) -> Result<bool, StoreError> {
     let destination = request.destination;
     let Some(first_letter) = letters.first() else { return Ok(false) };
@@ -43,7 +44,8 @@ pub(super) fn is_possible(
     };
     let scope = scope_of(group);
     let mut group_seqs = BTreeSet::new();
-    for seq in key_positions.find(snapshot, destination, &scope, (first_letter.seq.prev(), first_held_seq.prev()))? {
+    let range = (first_letter.seq.prev(), first_held_seq.prev());
+    for seq in key_positions.find(snapshot, destination, &scope, range, budget)? {
         let is_for_destination = |event: &Event| event.only_for.as_deref().is_none_or(|name| name == destination);
         group_seqs
             .extend(snapshot.envelope(seq)?.filter(is_for_destination).filter(is_in_group).map(|event| event.seq));
@@ -103,8 +105,6 @@ pub(super) fn reinstate_letters(
     budget: &mut TransactionBudget,
 ) -> Result<Vec<ReplayedDeadLetter>, StoreError> {
     letters.iter().try_for_each(|letter| recheck_and_add_to_budget(&*tx, letter, budget).map(drop))?;
-    // `is_possible` has searched this range.
-    budget.add_scan(letters[0].seq, held_group.row.first);
 
     tx.write(|tx| {
         let destination = &letters[0].destination;
