@@ -43,16 +43,16 @@ const CHECK_AND_MOVE_CURSORS: &str = "event AS MATERIALIZED (SELECT * FROM litep
 const JOIN_ACCEPTED: &str = "JOIN accepted USING (destination, lane)";
 
 /// The primary key of `litepost_blocked` in a row `r`.
-const KEY_OF_ROW: &str = "r.destination, r.lane, r.line_kind, r.line";
+const KEY_OF_ROW: [&str; 4] = ["r.destination", "r.lane", "r.line_kind", "r.line"];
 
-/// A subquery for `column` of the blocked group whose primary key is `key_values`.
+/// A subquery for `column` of the blocked group with this primary key.
 ///
-/// With an equality, a planner without statistics may take the index by due time, and read the whole lane. Only the primary key has
-/// the order that this asks for.
-pub(crate) fn blocked_row_sql(column: &str, key_values: &str) -> String {
-    const KEY: &str = "b.destination, b.lane, b.line_kind, b.line";
+/// With equalities, a planner without statistics may take the index by due time, and read the whole lane. These conditions and
+/// this order suit only the index by group.
+pub(crate) fn blocked_row_sql(column: &str, [destination, lane, kind, name]: [&str; 4]) -> String {
     format!(
-        "(SELECT b.{column} FROM litepost_blocked b WHERE ({KEY}) >= ({key_values}) AND ({KEY}) <= ({key_values}) ORDER BY {KEY} LIMIT 1)"
+        "(SELECT b.{column} FROM litepost_blocked b WHERE b.line_kind = {kind} AND b.line BETWEEN {name} AND {name} \
+         AND (b.destination = {destination} AND b.lane = {lane}) IS TRUE ORDER BY b.line LIMIT 1)"
     )
 }
 

@@ -26,7 +26,7 @@ impl SqlConditions {
                 let [destination, kind, name] =
                     [filter.destination, kind, name].map(|text| conditions.bind(text.to_owned()));
                 let lane = conditions.bind(i64::from(lane));
-                let row_address = blocked_row_sql("ctid", &format!("{destination}, {lane}, {kind}, {name}"));
+                let row_address = blocked_row_sql("ctid", [&destination, &lane, &kind, &name]);
                 conditions.terms.push(format!("ctid = {row_address}"));
                 conditions
             }
