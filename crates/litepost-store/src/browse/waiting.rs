@@ -153,13 +153,7 @@ pub fn waiting(
     start_after: &WaitingListPosition,
     limit: u32,
 ) -> Result<ListPage<WaitingEvent, WaitingListPosition>, StoreError> {
-    let total = match list.total_max {
-        Some(total_max) => {
-            let counted_keys = snapshot.blocked_after(list, &WaitingListPosition::default(), total_max.into())?;
-            i64::try_from(counted_keys.len()).unwrap_or(i64::MAX)
-        }
-        None => snapshot.count_blocked(list)?,
-    };
+    let total = snapshot.count_blocked(list)?;
     let mut blocked_keys = snapshot.blocked_after(list, start_after, i64::from(limit) + 1)?;
 
     let next_page = truncate_to_page(&mut blocked_keys, limit).map(|last_key| WaitingListPosition {

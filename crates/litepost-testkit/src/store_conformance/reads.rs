@@ -295,6 +295,12 @@ pub(super) fn blocked_and_scheduled_events_are_paged(create: Create) {
         assert_eq!(list(WaitReason::Scheduled, destination), scheduled);
     }
     assert_eq!(list(WaitReason::Blocked, Some("shop.new")), []);
+
+    for (total_max, total) in [(1, 1), (3, 2)] {
+        let scheduled = browse::WaitingList::new(WaitReason::Scheduled, None);
+        let limited = browse::WaitingList { total_max: Some(total_max), ..scheduled };
+        assert_eq!(snapshot.count_blocked(limited).unwrap(), total);
+    }
 }
 
 pub(super) fn dead_letters_are_filtered_and_grouped(create: Create) {

@@ -84,11 +84,15 @@ pub fn stuck(connection: &Connection, table: &str) -> Result<Vec<StuckSqloutboxR
 fn find_stuck_in_log(connection: &Connection, table: &str) -> Result<Vec<StuckSqloutboxRow>, StoreError> {
     // First the blocked groups, then the lanes with an outage, which get the state `destination`. Such a lane is stuck
     // at the first blocked event of `table` (`?2`), so that both are listed as one, or else at its next event.
+    // The named indexes skip the scheduled events, of which there may be millions.
     let stuck_positions_sql = "SELECT destination, first_seq AS position, state, attempts, error, \
-        line_kind <> 'topic' AS is_isolated FROM main.litepost_blocked \
-        WHERE (state = 'held' AND error_code IS NOT 'paused' AND waiting > 0) OR (state <> 'held' AND attempts > 0) \
+        line_kind <> 'topic' AS is_isolated FROM main.litepost_blocked INDEXED BY litepost_blocked_by_due \
+        WHERE (destination, lane) IN (SELECT destination, lane FROM main.litepost_cursor) \
+        AND state IN ('backoff', 'held', 'releasing') \
+        AND iif(state = 'held', error_code IS NOT 'paused' AND waiting > 0, attempts > 0) \
         UNION ALL SELECT destination, coalesce( \
-          (SELECT min(first_seq) FROM main.litepost_blocked WHERE destination = c.destination AND line = ?2), \
+          (SELECT min(first_seq) FROM main.litepost_blocked INDEXED BY litepost_blocked_by_line \
+           WHERE line_kind IN ('key', 'topic') AND line = ?2 AND destination = c.destination), \
           (SELECT c.acked + 1 FROM main.litepost_outbox WHERE seq > c.acked LIMIT 1)), 'destination', 0, state_error, 0 \
         FROM main.litepost_cursor AS c WHERE state <> 'closed'";
 
