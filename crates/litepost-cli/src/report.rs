@@ -20,7 +20,7 @@ pub(crate) fn failure(failure: &CommandError, scope: &HintScope) {
             error(message, &hint.render(scope));
         }
         CommandError::Config(config) | CommandError::Deployment(config) => match &**config {
-            ConfigError::Invalid { source_file, problems } => {
+            ConfigError::Invalid { source_file, problems, .. } => {
                 findings(source_file, problems, scope);
                 let count = problems.iter().filter(|problem| problem.severity == Severity::Error).count();
                 let noun = if count == 1 { "error" } else { "errors" };

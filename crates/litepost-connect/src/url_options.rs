@@ -47,27 +47,35 @@ const SERIOUS_WORDS: [&str; 15] = [
 ];
 
 impl UrlOptions<'_> {
-    /// Returns one warning for each option of `urls` that has no effect, or fails if one must not be ignored. `key` is
+    /// Returns one warning for each option of `urls` that has no effect, or fails with all that must not be ignored. `key` is
     /// the setting that holds them.
     pub fn check<'u>(
         &self,
         key: &str,
         urls: impl IntoIterator<Item = &'u str>,
     ) -> Result<Vec<ConnectionWarning>, SinkConfigError> {
-        let mut warnings = Vec::new();
+        let (mut warnings, mut refusals) = (Vec::new(), Vec::new());
         for url in urls {
             let Some((_, query_and_fragment)) = url.split_once('?') else { continue };
             let query = query_and_fragment.split('#').next().unwrap_or_default();
 
             for option in query.split('&').filter(|option| !option.is_empty()) {
-                let warning = self.check_option(key, url, option)?;
-                warnings.extend(warning.filter(|warning| !warnings.contains(warning)));
+                match self.check_option(key, url, option) {
+                    Ok(warning) => warnings.extend(warning.filter(|warning| !warnings.contains(warning))),
+                    Err(refusal) if refusals.contains(&refusal) => {}
+                    Err(refusal) => refusals.push(refusal),
+                }
             }
         }
-        Ok(warnings)
+
+        if refusals.is_empty() {
+            return Ok(warnings);
+        }
+        Err(SinkConfigError::new(format!("connection.{key}"), format!("has {}", refusals.join(". It also has "))))
     }
 
-    fn check_option(&self, key: &str, url: &str, option: &str) -> Result<Option<ConnectionWarning>, SinkConfigError> {
+    /// The error describes a refused option, and what to write instead.
+    fn check_option(&self, key: &str, url: &str, option: &str) -> Result<Option<ConnectionWarning>, String> {
         let (name, value) = option.split_once('=').unwrap_or((option, ""));
         let (plain_name, plain_option) = (to_plain(name), to_plain(option));
         if self.honoured.contains(&name) || is_in_effect(url, &plain_option) {
@@ -93,8 +101,7 @@ impl UrlOptions<'_> {
         let hint = known_hint.unwrap_or("remove it");
         let seems_serious = known_hint.is_none() && SERIOUS_WORDS.iter().any(|word| plain_name.contains(word));
         if refusal_hint.is_some() || seems_serious {
-            let message = format!("has {subject}, which is not supported; {hint}");
-            return Err(SinkConfigError::new(format!("connection.{key}"), message));
+            return Err(format!("{subject}, which is not supported; {hint}"));
         }
         Ok(Some(ConnectionWarning::new(key, format!("has {subject}, which is ignored"), hint)))
     }
@@ -139,6 +146,15 @@ mod tests {
                 "has the option `MO-de`, which is ignored; set create",
                 "has the option `Heartbeat`, which is ignored; remove it"
             ]
+        );
+    }
+
+    #[test]
+    fn each_refused_option_is_named_once() {
+        assert_eq!(
+            check(&["x://a?ssl=true&ssl_ca_certs=c", "x://b?ssl=true"]),
+            ["refused: has the option `ssl`, which is not supported; remove it. \
+              It also has the option `ssl_ca_certs`, which is not supported; set tls_root_cert"]
         );
     }
 

@@ -3,7 +3,7 @@
 use litepost_sql::dialect::Dialect;
 use litepost_sql::dialect::lexer::{Token, TokenKind, lex};
 
-pub use crate::shared::template::placeholder_as_fallback;
+pub use crate::shared::template::placeholders_as_fallbacks;
 
 /// Whether `expression` directly compares the result of `->>` with `'true'` or `'false'`. For a JSON boolean, that result is 1 or 0.
 #[must_use]
@@ -76,10 +76,10 @@ mod tests {
 
     #[test]
     fn only_a_fallback_that_names_a_placeholder_is_found() {
-        assert_eq!(placeholder_as_fallback("/{key}/{payload.a|payload.b}").as_deref(), Some("payload.b"));
-        assert_eq!(placeholder_as_fallback("{key|id|none}").as_deref(), Some("id|none"));
+        assert_eq!(placeholders_as_fallbacks("/{key|id}/{payload.a|payload.b}"), ["id", "payload.b"]);
+        assert_eq!(placeholders_as_fallbacks("{key|id|none}"), ["id|none"]);
         for harmless in ["{key|none}", "{{key|id}}", "key|id", "{key|payload}"] {
-            assert_eq!(placeholder_as_fallback(harmless), None, "{harmless}");
+            assert_eq!(placeholders_as_fallbacks(harmless), [""; 0], "{harmless}");
         }
     }
 }

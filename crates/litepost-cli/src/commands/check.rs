@@ -100,7 +100,14 @@ struct DestinationRow {
 pub(crate) fn run(command: &CheckCommand, scope: &mut HintScope) -> Result<(), CommandError> {
     let config = match places::config(command.config.as_deref(), LoadPurpose::Deliver, scope) {
         Ok(config) => config,
-        Err(CommandError::Config(error)) if command.json => return invalid(&error, scope),
+        Err(CommandError::Config(mut error)) => {
+            if let ConfigError::Invalid { problems, valid_part, .. } = &mut *error
+                && command.connect
+            {
+                problems.extend(connect::find_errors(valid_part, command.any_file_system)?);
+            }
+            return if command.json { invalid(&error, scope) } else { Err(CommandError::Config(error)) };
+        }
         Err(failure) => return Err(failure),
     };
     let (outboxes, mut problems) = outboxes(&config, command.connect);
@@ -160,7 +167,7 @@ fn foreign_wildcards(config: &Config) -> Vec<ConfigProblem> {
 
 fn invalid(error: &ConfigError, scope: &HintScope) -> Result<(), CommandError> {
     let (name, problems) = match error {
-        ConfigError::Invalid { source_file, problems } => {
+        ConfigError::Invalid { source_file, problems, .. } => {
             (source_file.name(), problems.iter().map(|problem| found(source_file, problem, scope)).collect())
         }
         other => {

@@ -22,6 +22,41 @@ fn at(answer: &Value, name: &str) -> Vec<String> {
 }
 
 #[test]
+fn an_invalid_configuration_hides_no_error_of_its_valid_destinations() {
+    let place = Place::new();
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    listener.set_nonblocking(true).unwrap();
+    let webhook = format!(
+        "type = 'http'\ntopics = ['orders']\n\
+         connection = {{ url = 'http://{}/', allow_private_addresses = true }}",
+        listener.local_addr().unwrap()
+    );
+    place.write(
+        "litepost.toml",
+        &format!(
+            "[app.shop]\ndatabase = 'shop.db'\n\
+             [app.shop.sink.copy]\n{webhook}\ntimeuot = '1s'\n\
+             [app.shop.db.copy2]\ntype = 'sqlite'\ntables = ['gone']\nconnection = {{ path = 'copy.db' }}\n\
+             [app.other]\ndatabase = 'other.db'\nretian = '1d'\n[app.other.sink.hook]\n{webhook}\n"
+        ),
+    );
+    place.good(&["migrate", "--database", "shop.db"]);
+    Connection::open(place.path("copy.db")).unwrap().execute_batch("CREATE TABLE stock (id INTEGER)").unwrap();
+
+    let answer = plan(&place, 1, &[]);
+    let problems = answer["problems"].as_array().unwrap().iter().filter(|problem| problem["severity"] == "error");
+    let messages: Vec<&str> = problems.map(|problem| problem["message"].as_str().unwrap()).collect();
+    let [sink_error, app_error, destination_error] = messages[..] else { panic!("{messages:#?}") };
+    assert!(sink_error.contains("timeuot") && app_error.contains("retian"), "{messages:#?}");
+    assert!(destination_error.starts_with("shop.copy2: the destination has no table gone"), "{destination_error}");
+
+    let text = place.litepost(&["check", "--connect"]);
+    assert!(text.code == 2 && text.stderr.contains("3 errors in litepost.toml"), "{text:#?}");
+    assert!(place.litepost(&["check"]).stderr.contains("2 errors in litepost.toml"));
+    assert!(listener.accept().is_err(), "a destination with an error was contacted");
+}
+
+#[test]
 fn what_a_relay_would_do_is_told_and_nothing_is_changed() {
     let place = Place::new();
     place.write(

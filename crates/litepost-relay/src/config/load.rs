@@ -171,7 +171,7 @@ fn finish(
     mut problems: Vec<ConfigProblem>,
 ) -> Result<Config, ConfigError> {
     let syntax_errors = !problems.is_empty() && problems.iter().any(|problem| problem.key.is_empty());
-    let specs = spec::read(root, &mut problems);
+    let mut specs = spec::read(root, &mut problems);
     let table = root.entries().unwrap_or_default().iter().find(|entry| entry.key == "admin");
     let admin = table.map(|entry| match purpose {
         LoadPurpose::Deliver => admin::read(entry, &mut problems),
@@ -184,7 +184,7 @@ fn finish(
         problems.retain(|problem| problem.key.is_empty() || problem.key.contains('.'));
     }
     // After a syntax error half of the file may be missing from the tree: what it says is told, what it lacks is not.
-    let apps = if syntax_errors {
+    let mut apps = if syntax_errors {
         Vec::new()
     } else {
         if specs.is_empty() && problems.is_empty() {
@@ -196,17 +196,25 @@ fn finish(
         if admin.as_ref().is_none_or(|admin| admin.freshness_ms.is_none()) {
             problems.extend(specs.iter().flat_map(super::traps::long_timeout_warnings));
         }
-        resolve::resolve(specs, &folder, variables, purpose == LoadPurpose::Look, &mut problems)
+        resolve::resolve(&mut specs, &folder, variables, purpose == LoadPurpose::Look, &mut problems)
     };
+    super::valid_part::retain_valid(&mut apps, &specs, &problems);
+
     problems.sort_by_key(|problem| problem.span.as_ref().map_or(usize::MAX, |span| span.start));
     few(&mut problems);
     for problem in &mut problems {
         super::problem_masks::mask_problem(problem, root, masks);
     }
+
+    let config = Config { source, folder, admin: admin.unwrap_or_default(), apps, warnings: Vec::new() };
     if problems.iter().any(|problem| problem.severity == Severity::Error) {
-        return Err(ConfigError::Invalid { source_file: source, problems });
+        return Err(ConfigError::Invalid {
+            source_file: config.source.clone(),
+            problems,
+            valid_part: Box::new(config),
+        });
     }
-    Ok(Config { source, folder, admin: admin.unwrap_or_default(), apps, warnings: problems })
+    Ok(Config { warnings: problems, ..config })
 }
 
 /// Keeps the first findings, errors before warnings, and says how many there are beside them.

@@ -46,6 +46,7 @@ mod secrets;
 mod spec;
 mod table_order;
 mod traps;
+mod valid_part;
 mod values;
 mod variables;
 mod webhook;

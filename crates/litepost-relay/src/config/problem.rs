@@ -215,6 +215,9 @@ pub enum ConfigError {
         source_file: ConfigSource,
         /// Everything that was found, warnings included.
         problems: Vec<ConfigProblem>,
+        /// The apps and destinations that have no error, for inspection only.
+        #[doc(hidden)]
+        valid_part: Box<super::Config>,
     },
 }
 

@@ -116,13 +116,13 @@ impl std::fmt::Debug for App {
 
 /// Resolves every app; what is wrong goes to `problems`.
 pub(crate) fn resolve(
-    mut specs: Vec<AppSpec>,
+    specs: &mut [AppSpec],
     folder: &Path,
     variables: &VariableSources,
     skip_connections: bool,
     problems: &mut Vec<ConfigProblem>,
 ) -> Vec<App> {
-    for spec in &mut specs {
+    for spec in &mut *specs {
         super::postgres::take_url(spec, folder, problems);
         let file = spec.keys.database.as_mut().filter(|_| spec.postgres.is_none());
         for given in [file, spec.keys.db_dir.as_mut()].into_iter().flatten() {
@@ -146,17 +146,17 @@ pub(crate) fn resolve(
     let context = BuildContext { folder, skip_connections, variables };
     let placed = apps_with_outbox_errors(problems);
     let apps: Vec<App> = specs.iter().filter_map(|spec| app(spec, &placed, &context, problems)).collect();
-    super::postgres::check(&specs, problems);
-    checks::shared_files(&specs, folder, problems);
-    checks::patterns_apart(&specs, folder, problems);
-    checks::targets_apart(&specs, folder, problems);
-    checks::unlisted_tables(&specs, folder, problems);
+    super::postgres::check(specs, problems);
+    checks::shared_files(specs, folder, problems);
+    checks::patterns_apart(specs, folder, problems);
+    checks::targets_apart(specs, folder, problems);
+    checks::unlisted_tables(specs, folder, problems);
     // `doctor` skips the connections, and would fail for any warning.
     if !skip_connections && problems.iter().all(|problem| problem.severity != Severity::Error) {
         problems.extend(specs.iter().zip(&apps).flat_map(|(spec, app)| super::effects::advice(spec, app)));
     }
     if !skip_connections {
-        problems.extend(super::file_sinks::shared_path_errors(&specs, folder));
+        problems.extend(super::file_sinks::shared_path_errors(specs, folder));
         problems.extend(specs.iter().flat_map(super::effects::shared_handlers::errors));
     }
     apps

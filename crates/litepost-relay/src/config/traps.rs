@@ -1,6 +1,6 @@
 //! Finds a sink's settings that are well formed, but can lose work unnoticed. One that may be intended is only advice.
 
-use litepost_sinks::traps::{compares_quoted_boolean, ignores_location, placeholder_as_fallback};
+use litepost_sinks::traps::{compares_quoted_boolean, ignores_location, placeholders_as_fallbacks};
 use litepost_store::health::DEFAULT_FRESHNESS_MS;
 
 use super::problem::{ConfigProblem, Span};
@@ -33,12 +33,10 @@ pub(super) fn check(target: &TargetSpec, problems: &mut Vec<ConfigProblem>) {
             is_webhook(target) && (relative_key.ends_with("].when") || relative_key.contains(".delivered_if."));
         if is_expression {
             problems.extend(unchecked_location_warning(&key, text, span.clone()));
-        }
-        problems.extend(if is_expression {
-            quoted_boolean_error(&key, text, span)
+            problems.extend(quoted_boolean_error(&key, text, span));
         } else {
-            placeholder_fallback_error(&key, text, span)
-        });
+            problems.extend(placeholder_fallback_errors(&key, text, span));
+        }
     }
 
     if is_webhook(target) {
@@ -105,13 +103,13 @@ fn unchecked_location_warning(key: &str, expression: &str, span: Option<Span>) -
     })
 }
 
-fn placeholder_fallback_error(key: &str, template: &str, span: Option<Span>) -> Option<ConfigProblem> {
-    placeholder_as_fallback(template).map(|name| {
+fn placeholder_fallback_errors(key: &str, template: &str, span: Option<Span>) -> impl Iterator<Item = ConfigProblem> {
+    placeholders_as_fallbacks(template).into_iter().map(move |name| {
         ConfigProblem::error(
             key,
             format!("{key}: the fallback {name:?} would be sent as this text, and is no placeholder"),
         )
-        .at(span)
+        .at(span.clone())
         .hint("use a value that every event has, such as {key}; a webhook can choose a path with `requests`")
     })
 }

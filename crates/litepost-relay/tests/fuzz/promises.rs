@@ -44,7 +44,7 @@ pub(crate) fn load(folder: &Path, text: &[u8]) {
                 );
                 (config.source, config.warnings)
             }
-            Err(ConfigError::Invalid { source_file, problems }) => {
+            Err(ConfigError::Invalid { source_file, problems, .. }) => {
                 assert!(!problems.is_empty());
                 (source_file, problems)
             }

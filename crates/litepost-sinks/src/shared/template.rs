@@ -275,9 +275,9 @@ fn payload_field(event: &Event, path: &str) -> Option<String> {
     litepost_core::header_text(found?)
 }
 
-/// The first fallback in `template` that looks like a placeholder, although it is only text.
+/// The fallbacks in `template` that look like placeholders, although they are only text.
 #[must_use]
-pub fn placeholder_as_fallback(template: &str) -> Option<String> {
+pub fn placeholders_as_fallbacks(template: &str) -> Vec<String> {
     static ANY: NameRules = NameRules {
         what: "template",
         bytes_max: usize::MAX,
@@ -285,10 +285,13 @@ pub fn placeholder_as_fallback(template: &str) -> Option<String> {
         otherwise: EscapePolicy::Reject,
         check: |_| Ok(()),
     };
-    NameTemplate::compile(template, &ANY).ok()?.parts.into_iter().find_map(|part| match part {
-        TemplatePart::Value { fallback, .. } => fallback.filter(|text| value(text).is_ok()),
+    let Ok(compiled) = NameTemplate::compile(template, &ANY) else { return Vec::new() };
+
+    let fallback_of = |part| match part {
+        TemplatePart::Value { fallback, .. } => fallback,
         TemplatePart::Text(_) => None,
-    })
+    };
+    compiled.parts.into_iter().filter_map(fallback_of).filter(|text| value(text).is_ok()).collect()
 }
 
 /// What stands between the braces.

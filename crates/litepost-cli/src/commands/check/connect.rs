@@ -13,7 +13,7 @@ use litepost_store::LaneError;
 
 use litepost::schema::SchemaState;
 use litepost_core::{Hint, HintScope, Lane, hint};
-use litepost_relay::config::{Config, Destination, OutboxFile, StartSetting};
+use litepost_relay::config::{Config, ConfigProblem, Destination, OutboxFile, StartSetting};
 use litepost_relay::inspect::{FindingKind, InspectionFinding};
 use litepost_relay::replica::ReplicaProgress;
 use litepost_relay::sink::SinkContext;
@@ -61,16 +61,41 @@ impl ConnectionReport<String> {
     }
 }
 
+/// How much of its file a configuration holds.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Coverage {
+    Whole,
+    /// The destinations with errors are missing, so nothing follows from the absence of one.
+    ValidPart,
+}
+
 /// Inspects the outboxes, and then the destinations concurrently.
 pub(super) fn inspect_all(
     config: &Config,
     any_file_system: bool,
     scope: &HintScope,
 ) -> Result<Vec<ConnectionReport<String>>, CommandError> {
+    let reports = inspect(config, Coverage::Whole, any_file_system)?;
+    Ok(reports.into_iter().map(|report| report.render(scope)).collect())
+}
+
+/// What would stop delivery in the valid part of an invalid configuration.
+pub(super) fn find_errors(valid_part: &Config, any_file_system: bool) -> Result<Vec<ConfigProblem>, CommandError> {
+    let mut errors = Vec::new();
+    for ConnectionReport { place, findings, .. } in inspect(valid_part, Coverage::ValidPart, any_file_system)? {
+        for finding in findings.into_iter().filter(|finding| finding.kind == FindingKind::Broken) {
+            let error = ConfigProblem::error("", format!("{place}: {}", finding.message));
+            errors.push(if finding.hint.is_empty() { error } else { error.hint(finding.hint) });
+        }
+    }
+    Ok(errors)
+}
+
+fn inspect(config: &Config, coverage: Coverage, any_file_system: bool) -> Result<Vec<ConnectionReport>, CommandError> {
     let files: Arc<[OutboxFile]> = config.files().into();
     let mut looked: Vec<ConnectionReport> =
         files.iter().map(|file| source(file, file.on_copy, any_file_system)).collect();
-    if config.apps.iter().all(|app| app.destinations.is_empty()) {
+    if coverage == Coverage::Whole && config.apps.iter().all(|app| app.destinations.is_empty()) {
         looked.push(ConnectionReport {
             place: config.source.name(),
             is_file: false,
@@ -94,7 +119,7 @@ pub(super) fn inspect_all(
             let files = Arc::clone(&files);
             looks.spawn(async move {
                 let (mut looked, renamed) = tokio::join!(target(&destination, &context, &files, on_copy), renamed);
-                looked.findings.extend(renamed);
+                looked.findings.extend(renamed.into_iter().filter(|_| coverage == Coverage::Whole));
                 (at, looked)
             });
         }
@@ -104,7 +129,7 @@ pub(super) fn inspect_all(
     });
     runtime.shutdown_timeout(Duration::from_millis(500));
     looked.extend(found.into_iter().map(|(_, looked)| looked));
-    Ok(looked.into_iter().map(|report| report.render(scope)).collect())
+    Ok(looked)
 }
 
 /// Who asks: as the relay would for the first lane, but with no token.

@@ -216,7 +216,7 @@ fn load_release(
 /// Everything that is wrong with a configuration, on one line.
 fn describe_refusal(failure: &CommandError, scope: &HintScope) -> String {
     if let CommandError::Config(error) = failure
-        && let ConfigError::Invalid { source_file, problems } = &**error
+        && let ConfigError::Invalid { source_file, problems, .. } = &**error
     {
         let errors = problems.iter().filter(|problem| problem.severity == Severity::Error);
         return errors.map(|problem| one_line(source_file, problem, scope)).collect::<Vec<_>>().join("; ");

@@ -24,6 +24,7 @@ use litepost_relay::sink::{Batch, SinkContext, SinkFactory};
 async fn embed_the_relay(path: &std::path::Path) -> RunReport {
     let load = || Config::load(path, LoadPurpose::Deliver).unwrap().relay();
     let mut relay = Relay::new(load());
+    let _ = Config::relay_with_defaults;
     relay.reloader().reload(load()).await;
     relay.when_ready(|| {}).run(async {}).await
 }
