@@ -5,7 +5,8 @@
 // The smallest unsafe integer has this many digits.
 const LONG_DIGITS = /\d{16}/;
 // An escape, a quote, or a long integer that is neither part of another number nor in the place of a name.
-const TOKEN = /\\.|"|(?<![\d.eE+-])-?[1-9]\d{15,}(?![\d.eE]|\s*:)/g;
+// With `\d{15,}`, a long run of digits would overflow the stack.
+const TOKEN = /\\.|"|(?<![\d.eE+-])-?[1-9]\d{15}\d*(?![\d.eE]|\s*:)/g;
 
 /**
  * @param {unknown} value
@@ -32,7 +33,7 @@ function quoteUnsafeIntegers(text) {
   let isInString = false;
   return text.replace(TOKEN, (token) => {
     if (token === '"') isInString = !isInString;
-    const isInteger = !isInString && token !== '"';
+    const isInteger = !isInString && /^-?\d/.test(token);
     return isInteger && !Number.isSafeInteger(Number(token)) ? `"${token}"` : token;
   });
 }

@@ -93,7 +93,10 @@ test("only integers get quotes, at any depth", () => {
     assert.deepEqual(parseJson(unchanged), JSON.parse(unchanged), unchanged);
   }
   assert.deepEqual(parseJson(`{"\\\\":${long},"a":[-${long} ]}`), { "\\": long, a: [`-${long}`] });
-  for (const invalid of [`0${long}`, `{${long} : 1}`, `"${long}`]) assert.throws(() => parseJson(invalid), SyntaxError);
+  for (const invalid of [`0${long}`, `{${long} : 1}`, `"${long}`, `[\\n,${long}]`]) {
+    assert.throws(() => parseJson(invalid), SyntaxError);
+  }
+  assert.equal(parseJson(`"${"1".repeat(1e7)}"`).length, 1e7);
 
   const depth = 20_000;
   let value = parseJson(`${"[".repeat(depth)}${long}${"]".repeat(depth)}`);
