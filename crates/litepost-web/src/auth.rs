@@ -241,7 +241,7 @@ mod tests {
     fn a_token_is_asked_for_in_both_shapes() {
         let guard = AccessGuard::new(
             "0.0.0.0:8765".parse().unwrap(),
-            Some(AccessToken::new("0123456789abcdef\r\n").unwrap()),
+            Some(AccessToken::new("\u{feff}0123456789abcdef\r\n").unwrap()),
             10,
         );
         let basic = format!("Basic {}", BASE64.encode("operator:0123456789abcdef"));

@@ -28,7 +28,8 @@ enum TokenOrigin {
 impl AccessToken {
     /// Takes a token of at least 16 characters.
     pub fn new(text: &str) -> Result<Self, &'static str> {
-        let text = text.trim();
+        // A shell that reads a variable from a file keeps its byte order mark.
+        let text = text.trim_start_matches('\u{feff}').trim();
         if text.len() < TOKEN_CHARACTERS_MIN {
             return Err("the admin token is shorter than 16 characters");
         }
