@@ -76,10 +76,11 @@ mod tests {
 
     #[test]
     fn only_a_fallback_that_names_a_placeholder_is_found() {
-        assert_eq!(placeholders_as_fallbacks("/{key|id}/{payload.a|payload.b}"), ["id", "payload.b"]);
-        assert_eq!(placeholders_as_fallbacks("{key|id|none}"), ["id|none"]);
+        let find = |template| Vec::from_iter(placeholders_as_fallbacks(template));
+        assert_eq!(find("/{key|id}/{payload.a|payload.b}/{type|id}"), ["id", "payload.b"]);
+        assert_eq!(find("{key|id|none}"), ["id|none"]);
         for harmless in ["{key|none}", "{{key|id}}", "key|id", "{key|payload}"] {
-            assert_eq!(placeholders_as_fallbacks(harmless), [""; 0], "{harmless}");
+            assert_eq!(find(harmless), [""; 0], "{harmless}");
         }
     }
 }

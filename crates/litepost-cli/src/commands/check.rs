@@ -104,7 +104,7 @@ pub(crate) fn run(command: &CheckCommand, scope: &mut HintScope) -> Result<(), C
             if let ConfigError::Invalid { problems, valid_part, .. } = &mut *error
                 && command.connect
             {
-                problems.extend(connect::find_errors(valid_part, command.any_file_system)?);
+                problems.extend(connect::find_problems(valid_part, command.any_file_system)?);
             }
             return if command.json { invalid(&error, scope) } else { Err(CommandError::Config(error)) };
         }

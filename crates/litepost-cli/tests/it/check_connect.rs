@@ -51,8 +51,15 @@ fn an_invalid_configuration_hides_no_error_of_its_valid_destinations() {
     assert!(destination_error.starts_with("shop.copy2: the destination has no table gone"), "{destination_error}");
 
     let text = place.litepost(&["check", "--connect"]);
-    assert!(text.code == 2 && text.stderr.contains("3 errors in litepost.toml"), "{text:#?}");
+    assert!(text.code == 1 && text.stderr.contains("3 errors in litepost.toml"), "{text:#?}");
+    assert!(text.stderr.contains("--connect has skipped each destination"), "{text:#?}");
     assert!(place.litepost(&["check"]).stderr.contains("2 errors in litepost.toml"));
+
+    for misspelled in ["apps.shop.sink.hook", "app.shpo.sink.hook", "app.shop.sinks.hook", "app.shop.sink.hoko"] {
+        let valid = format!("[app.shop]\ndatabase = 'shop.db'\n[app.shop.sink.hook]\n{webhook}");
+        place.write("litepost.toml", &format!("{valid}\n[{misspelled}.connection]\ntls_root_cert = 'ca.pem'\n"));
+        assert_eq!(place.litepost(&["check", "--connect"]).code, 1, "{misspelled}");
+    }
     assert!(listener.accept().is_err(), "a destination with an error was contacted");
 }
 

@@ -25,8 +25,9 @@ fn a_new_file_is_made_and_a_second_run_changes_nothing() {
 fn adding_the_objects_for_tracked_jobs_is_reported() {
     let place = Place::new();
     let connection = rusqlite::Connection::open(place.path("shop.db")).unwrap();
-    connection.execute_batch(&litepost::schema::ddl()).unwrap();
-    connection.execute_batch("DROP TABLE litepost_relay_job").unwrap();
+    for statement in litepost::schema::statements().iter().filter(|sql| !sql.contains("litepost_relay_job")) {
+        connection.execute_batch(statement).unwrap();
+    }
 
     let migrate = || place.good(&["migrate", "--database", "shop.db"]);
     assert_eq!(migrate(), "shop.db: added the objects for tracked jobs, schema version 3, journal mode delete\n");

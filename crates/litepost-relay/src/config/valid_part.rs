@@ -1,17 +1,20 @@
 //! Selects the part of an invalid configuration that can still be inspected.
 //!
-//! Invariant: no destination remains whose section, or whose app's own settings, have an error. A misspelled setting could have
-//! protected its connection.
+//! Invariant: no destination remains to which an error could belong. A misspelled setting could have protected its connection.
 
 use super::problem::{ConfigProblem, Severity};
 use super::resolve::App;
 use super::spec::AppSpec;
 
-/// Removes the apps and destinations that have an error among `problems`.
+/// Removes the apps and destinations that an error among `problems` could concern.
 pub(super) fn retain_valid(apps: &mut Vec<App>, specs: &[AppSpec], problems: &[ConfigProblem]) {
-    for ConfigProblem { key, .. } in problems.iter().filter(|problem| problem.severity == Severity::Error) {
-        let Some(spec) = specs.iter().find(|spec| is_in_section(key, &spec.path)) else { continue };
-        let Some(target) = spec.targets.iter().find(|target| is_in_section(key, &target.path)) else {
+    let errors = problems.iter().filter(|problem| problem.severity == Severity::Error);
+    for ConfigProblem { key, .. } in errors.filter(|error| !is_in_section(&error.key, "admin")) {
+        // A section without an outbox, or without a type, may be a misspelled part of another one.
+        let mut placed_specs = specs.iter().filter(|spec| spec.keys.database.is_some() || spec.keys.db_dir.is_some());
+        let Some(spec) = placed_specs.find(|spec| is_in_section(key, &spec.path)) else { return apps.clear() };
+        let mut typed_targets = spec.targets.iter().filter(|target| target.kind.is_some());
+        let Some(target) = typed_targets.find(|target| is_in_section(key, &target.path)) else {
             apps.retain(|app| app.name != spec.name);
             continue;
         };

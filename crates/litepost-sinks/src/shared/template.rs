@@ -15,6 +15,8 @@
 //! | `{{` `}}` | a brace |
 //! | anything else | itself |
 
+use std::collections::BTreeSet;
+
 use litepost_core::{Event, EventRef, Rejection};
 use serde_json::value::RawValue;
 
@@ -277,7 +279,7 @@ fn payload_field(event: &Event, path: &str) -> Option<String> {
 
 /// The fallbacks in `template` that look like placeholders, although they are only text.
 #[must_use]
-pub fn placeholders_as_fallbacks(template: &str) -> Vec<String> {
+pub fn placeholders_as_fallbacks(template: &str) -> BTreeSet<String> {
     static ANY: NameRules = NameRules {
         what: "template",
         bytes_max: usize::MAX,
@@ -285,7 +287,7 @@ pub fn placeholders_as_fallbacks(template: &str) -> Vec<String> {
         otherwise: EscapePolicy::Reject,
         check: |_| Ok(()),
     };
-    let Ok(compiled) = NameTemplate::compile(template, &ANY) else { return Vec::new() };
+    let Ok(compiled) = NameTemplate::compile(template, &ANY) else { return BTreeSet::new() };
 
     let fallback_of = |part| match part {
         TemplatePart::Value { fallback, .. } => fallback,

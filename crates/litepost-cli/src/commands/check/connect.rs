@@ -79,16 +79,19 @@ pub(super) fn inspect_all(
     Ok(reports.into_iter().map(|report| report.render(scope)).collect())
 }
 
-/// What would stop delivery in the valid part of an invalid configuration.
-pub(super) fn find_errors(valid_part: &Config, any_file_system: bool) -> Result<Vec<ConfigProblem>, CommandError> {
-    let mut errors = Vec::new();
+/// What would stop delivery in the valid part of an invalid configuration, and a warning about the rest.
+pub(super) fn find_problems(valid_part: &Config, any_file_system: bool) -> Result<Vec<ConfigProblem>, CommandError> {
+    let mut problems = Vec::new();
     for ConnectionReport { place, findings, .. } in inspect(valid_part, Coverage::ValidPart, any_file_system)? {
         for finding in findings.into_iter().filter(|finding| finding.kind == FindingKind::Broken) {
             let error = ConfigProblem::error("", format!("{place}: {}", finding.message));
-            errors.push(if finding.hint.is_empty() { error } else { error.hint(finding.hint) });
+            problems.push(if finding.hint.is_empty() { error } else { error.hint(finding.hint) });
         }
     }
-    Ok(errors)
+
+    let skipped = ConfigProblem::warning("", "--connect has skipped each destination that an error may concern");
+    problems.push(skipped.hint("correct the errors, and run the check again"));
+    Ok(problems)
 }
 
 fn inspect(config: &Config, coverage: Coverage, any_file_system: bool) -> Result<Vec<ConnectionReport>, CommandError> {
