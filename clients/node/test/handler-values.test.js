@@ -89,7 +89,11 @@ test("no integer is rounded, and a job's Number stays a number", async (t) => {
 
 test("only integers get quotes, at any depth", () => {
   const long = "12345678901234567890";
-  for (const unchanged of [`"\\" ${long}"`, `{"${long}": "-${long}"}`, `[${long}.5, ${long}e0, 0.${long}, 1e-${long}]`]) {
+  for (const unchanged of [
+    `"\\" ${long}"`,
+    `{"${long}": "-${long}"}`,
+    `[${long}.5, ${long}e0, 0.${long}, 1e-${long}]`,
+  ]) {
     assert.deepEqual(parseJson(unchanged), JSON.parse(unchanged), unchanged);
   }
   assert.deepEqual(parseJson(`{"\\\\":${long},"a":[-${long} ]}`), { "\\": long, a: [`-${long}`] });
