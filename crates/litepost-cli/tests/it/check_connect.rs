@@ -33,7 +33,7 @@ fn an_invalid_configuration_hides_no_error_of_its_valid_destinations() {
     );
     place.write(
         "litepost.toml",
-        &format!(
+        format!(
             "[app.shop]\ndatabase = 'shop.db'\n\
              [app.shop.sink.copy]\n{webhook}\ntimeuot = '1s'\n\
              [app.shop.db.copy2]\ntype = 'sqlite'\ntables = ['gone']\nconnection = {{ path = 'copy.db' }}\n\
@@ -57,7 +57,7 @@ fn an_invalid_configuration_hides_no_error_of_its_valid_destinations() {
 
     for misspelled in ["apps.shop.sink.hook", "app.shpo.sink.hook", "app.shop.sinks.hook", "app.shop.sink.hoko"] {
         let valid = format!("[app.shop]\ndatabase = 'shop.db'\n[app.shop.sink.hook]\n{webhook}");
-        place.write("litepost.toml", &format!("{valid}\n[{misspelled}.connection]\ntls_root_cert = 'ca.pem'\n"));
+        place.write("litepost.toml", format!("{valid}\n[{misspelled}.connection]\ntls_root_cert = 'ca.pem'\n"));
         assert_eq!(place.litepost(&["check", "--connect"]).code, 1, "{misspelled}");
     }
     assert!(listener.accept().is_err(), "a destination with an error was contacted");
