@@ -8,6 +8,13 @@ use std::path::{Path, PathBuf};
 fn main() {
     println!("cargo::rerun-if-env-changed=LITEPOST_COMMIT");
     println!("cargo::rerun-if-changed=build.rs");
+
+    // The tests of memory use leave out the code of such a build.
+    println!("cargo::rustc-check-cfg=cfg(unoptimised)");
+    if std::env::var("OPT_LEVEL").is_ok_and(|level| level == "0") {
+        println!("cargo::rustc-cfg=unoptimised");
+    }
+
     let given = std::env::var("LITEPOST_COMMIT").ok().filter(|text| !text.is_empty());
     let Some(commit) = given.or_else(of_repository) else { return };
     println!("cargo::rustc-env=LITEPOST_COMMIT={}", &commit[..commit.len().min(12)]);

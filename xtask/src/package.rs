@@ -13,7 +13,12 @@ use crate::shell::{cargo, command, read, run as sh, target};
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// A packaged manifest has no profiles. Repeating the workspace's lets Cargo reuse its compiled dependencies.
-const PROFILE: [&str; 2] = ["profile.dev.debug='line-tables-only'", "profile.dev.package.'*'.debug=false"];
+const PROFILE: [&str; 4] = [
+    "profile.dev.debug='line-tables-only'",
+    "profile.dev.debug-assertions=false",
+    "profile.dev.overflow-checks=true",
+    "profile.dev.package.'*'.debug=false",
+];
 
 /// Verifies the main workspace, then the adapters against its packages.
 pub fn run() -> Result<()> {

@@ -86,7 +86,7 @@ impl Relay {
             let line = status.lines().find_map(|line| line.strip_prefix(field)).unwrap();
             line.trim().strip_suffix(" kB").unwrap().parse::<u64>().unwrap() << 10
         };
-        bytes("VmHWM:") - if cfg!(debug_assertions) { bytes("RssFile:") } else { 0 }
+        bytes("VmHWM:") - if cfg!(unoptimised) { bytes("RssFile:") } else { 0 }
     }
 
     /// SIGTERM; it must end well.

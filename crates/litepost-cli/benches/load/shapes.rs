@@ -15,7 +15,7 @@ use crate::support::{Place, column};
 
 const MIB: u64 = 1 << 20;
 /// What the process has without any event: its code, SQLite's caches, threads. A debug build's code is not measured.
-const BASE: u64 = if cfg!(debug_assertions) { 24 * MIB } else { 32 * MIB };
+const BASE: u64 = if cfg!(unoptimised) { 24 * MIB } else { 32 * MIB };
 /// `max_in_flight_bytes` unless a configuration says otherwise; each lane has it.
 const IN_FLIGHT: u64 = 16 * MIB;
 /// What the reader of a file may hold beside that: chunks for lanes that are behind (8 MiB) and those under way.
