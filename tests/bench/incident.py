@@ -409,8 +409,8 @@ def tenants() -> None:
 
         opening = elapsed(open_all, time.process_time, 3)
         for command in ("migrate", "status", "scheduled", "blocked", "dead list", "pause a.out", "resume a.out"):
-            seconds = elapsed(partial(app.command, *command.split()), children_cpu)
-            limit = 3 if command == "migrate" else None
+            limit, rounds = (3, 3) if command == "migrate" else (None, 1)
+            seconds = elapsed(partial(app.command, *command.split()), children_cpu, rounds)
             report(f"CPU for {command}, and for opening the tenants", seconds, opening, limit)
 
         app.start()

@@ -17,6 +17,7 @@ use litepost_core::{HintScope, hint};
 use litepost_relay::config::LoadPurpose;
 use litepost_relay::stores::OutboxLocation;
 use litepost_replicate::changes::{self, CaptureDeclaration, CaptureReport};
+use rusqlite::Connection;
 use serde::Serialize;
 
 use crate::args::{OutboxArgs, ValueError};
@@ -197,15 +198,18 @@ fn one(
         #[cfg(feature = "postgres")]
         OutboxLocation::Postgres(outbox) => return Ok(postgres::migrate(outbox, limit, bytes)?),
     };
-    let done = migrate(path, !command.no_create, limit, command.views)?;
+    // One connection serves every step, because opening the file costs more than any of them.
+    let (mut connection, done) = migrate(path, !command.no_create, limit, command.views)?;
     for (limit, bytes) in bytes {
-        litepost::limits::set(&mut connection::open(path, AccessMode::ReadWrite)?, *limit, *bytes)?;
+        litepost::limits::set(&mut connection, *limit, *bytes)?;
     }
-    let changes = capture(path, declaration, command.remove_changes)?.render(scope);
+    let changes = capture(&mut connection, declaration, command.remove_changes)?.render(scope);
     for table in &snapshots {
-        changes::snapshot::request(&mut connection::open(path, AccessMode::ReadWrite)?, table)
+        changes::snapshot::request(&mut connection, table)
             .map_err(|error| CommandError::user(error.to_string(), error.hint()))?;
     }
+    drop(connection);
+
     // The disk may fill before a relay first runs. The migration has succeeded without a reserve too.
     let _ = LaneStore::keep_reserve_of(path);
     Ok(MigrateOutput { changes, snapshots, ..done })
@@ -215,13 +219,14 @@ fn declares(declaration: &CaptureDeclaration, table: &str) -> bool {
     declaration.tables.iter().any(|captured| captured.name.eq_ignore_ascii_case(table))
 }
 
-fn capture(path: &Path, declaration: Option<&CaptureDeclaration>, remove: bool) -> Result<CaptureReport, CommandError> {
-    let open = || connection::open(path, AccessMode::ReadWrite);
+fn capture(
+    connection: &mut Connection,
+    declaration: Option<&CaptureDeclaration>,
+    remove: bool,
+) -> Result<CaptureReport, CommandError> {
     let done = match declaration {
-        _ if remove => {
-            changes::remove(&mut open()?).map(|removed| CaptureReport { removed, ..CaptureReport::default() })
-        }
-        Some(declaration) => changes::apply(&mut open()?, declaration),
+        _ if remove => changes::remove(connection).map(|removed| CaptureReport { removed, ..CaptureReport::default() }),
+        Some(declaration) => changes::apply(connection, declaration),
         None => Ok(CaptureReport::default()),
     };
     done.map_err(|error| CommandError::user(error.to_string(), error.hint()))
@@ -273,7 +278,12 @@ fn print_results(command: &MigrateCommand, all: &[MigrateOutput], scope: &HintSc
     out.flush()
 }
 
-fn migrate(path: &Path, create: bool, limit: Option<PendingLimit>, views: bool) -> Result<MigrateOutput, CommandError> {
+fn migrate(
+    path: &Path,
+    create: bool,
+    limit: Option<PendingLimit>,
+    views: bool,
+) -> Result<(Connection, MigrateOutput), CommandError> {
     let created = create && !path.exists();
     if created && let Some(folder) = path.parent().filter(|folder| !folder.as_os_str().is_empty()) {
         litepost::ownership::create_directories(folder).map_err(|error| {
@@ -300,7 +310,7 @@ fn migrate(path: &Path, create: bool, limit: Option<PendingLimit>, views: bool) 
     if views || (migrated.from != Some(migrated.to) && litepost::views::exists(&connection)?) {
         litepost::views::create(&mut connection)?;
     }
-    Ok(MigrateOutput {
+    let output = MigrateOutput {
         database: path.display().to_string(),
         created,
         from: migrated.from,
@@ -313,5 +323,6 @@ fn migrate(path: &Path, create: bool, limit: Option<PendingLimit>, views: bool) 
         snapshots: Vec::new(),
         may_be_copy: litepost::SqliteStore::read_through(&connection, |snapshot| Ok(snapshot.is_copy()))
             .unwrap_or(true),
-    })
+    };
+    Ok((connection, output))
 }
