@@ -14,7 +14,7 @@ use crate::shell::{command, read, root, run, target, tee};
 use crate::summary::Summary;
 
 /// The versions that clients/python/pyproject.toml promises.
-const VERSIONS: [&str; 4] = ["3.10", "3.11", "3.12", "3.13"];
+const VERSIONS: [&str; 6] = ["3.10", "3.11", "3.12", "3.13", "3.14", "3.15"];
 
 /// Options of `cargo xtask pythons`.
 #[derive(clap::Args)]

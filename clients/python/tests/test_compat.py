@@ -382,7 +382,7 @@ def test_doppler(toml, monkeypatch):
 
 def test_the_blocks_of_sqloutboxs_readme(toml, tmp_path, monkeypatch):
     """Every Python block of the README that sqloutbox 0.6 ships, run as it stands on litepost."""
-    readme = metadata.metadata("sqloutbox").get_payload()
+    readme = metadata.distribution("sqloutbox").read_text("METADATA")
     monkeypatch.chdir(tmp_path)
     monkeypatch.setitem(sys.modules, "sqloutbox", sqloutbox)
     blocks = re.findall(r"```python\n(.*?)```", readme, re.S)

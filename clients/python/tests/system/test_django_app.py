@@ -221,6 +221,8 @@ class FewApps(Twice, TransactionTestCase):
 )
 def test_tests_are_isolated(project, test, flags):
     project.append("settings.py", f'DATABASES["default"]["TEST"] = {test!r}')
+    if sys.version_info >= (3, 14):  # Django 5.2 cannot clone a SQLite database for the new default, forkserver.
+        project.append("settings.py", "import multiprocessing; multiprocessing.set_start_method('spawn', force=True)")
     project.append("shop/tests.py", ISOLATED)
     assert "Ran 10 tests" in project.manage(f"test {flags}")
     assert not project.database.exists()
