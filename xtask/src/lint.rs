@@ -7,10 +7,10 @@ use std::process::Command;
 
 use anyhow::{Result, ensure};
 
-use crate::runners::{ADAPTERS, Build};
-use crate::shell::{cargo, command, root, run as sh};
+use crate::runners::Build;
+use crate::shell::{cargo, command, files, root, run as sh};
 use crate::summary::Summary;
-use crate::{drivers, laws, locks, node, setup, tidy, unused};
+use crate::{laws, locks, node, setup, tidy, unused};
 
 /// Installs the tools and runs every check.
 pub fn run() -> Result<()> {
@@ -37,10 +37,11 @@ pub fn without_clippy(summary: &mut Summary) {
 }
 
 fn rustfmt() -> Result<()> {
-    ["Cargo.toml", ADAPTERS, "fuzz/Cargo.toml"]
-        .into_iter()
-        .chain(drivers::MANIFESTS)
-        .try_for_each(|manifest| sh(&mut cargo(&["fmt", "--all", "--check", "--manifest-path", manifest])))
+    // With `--all`, each of the other workspaces would check the main one again, as its dependency.
+    let manifests = files()?.into_iter().filter(|name| name.ends_with("/Cargo.toml"));
+    let results: Vec<Result<()>> =
+        manifests.map(|manifest| sh(&mut cargo(&["fmt", "--check", "--manifest-path", &manifest]))).collect();
+    results.into_iter().collect()
 }
 
 /// The adapters for sqlx 0.8 and 0.9 each have a copy of the same source.
