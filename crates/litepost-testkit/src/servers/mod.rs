@@ -275,9 +275,24 @@ pub(crate) fn package(environment: &str, file: &str) -> PathBuf {
 
 /// A new temporary folder. The supervisor removes it.
 pub(crate) fn new_folder(prefix: &str) -> PathBuf {
+    new_folder_in(&std::env::temp_dir(), prefix)
+}
+
+/// As [`new_folder`], but in memory if a test asks and there is room. A benchmark needs the disk.
+fn new_folder_in_memory(prefix: &str) -> PathBuf {
+    const SHARED_MEMORY: &str = "/dev/shm";
+    const FREE_BYTES_MIN: u64 = 4 << 30;
+
+    let has_room =
+        rustix::fs::statvfs(SHARED_MEMORY).is_ok_and(|usage| usage.f_bavail * usage.f_frsize >= FREE_BYTES_MIN);
+    let is_test = std::env::var_os("NEXTEST").is_some();
+    if is_test && has_room { new_folder_in(Path::new(SHARED_MEMORY), prefix) } else { new_folder(prefix) }
+}
+
+fn new_folder_in(parent: &Path, prefix: &str) -> PathBuf {
     let is_base = std::env::var_os("LITEPOST_TEST_TIER").is_some_and(|tier| tier == "base");
     assert!(!is_base, "a test that starts a server belongs in a module named `system`; see CONTRIBUTING.md");
-    tempfile::Builder::new().prefix(prefix).tempdir().expect("a temporary folder").keep()
+    tempfile::Builder::new().prefix(prefix).tempdir_in(parent).expect("a temporary folder").keep()
 }
 
 /// Runs a program to its end and panics with what it said when it fails.

@@ -7,7 +7,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use super::{PgBouncer, Supervised, is_root, new_folder, on_free_port, run, template, wait_until};
+use super::{PgBouncer, Supervised, is_root, new_folder_in_memory, on_free_port, run, template, wait_until};
 use crate::tls::Certificate;
 
 /// A running PostgreSQL; it stops when this is dropped or the process ends.
@@ -162,7 +162,7 @@ impl Postgres {
         certificate: Option<&Certificate>,
         primary: Option<&Self>,
     ) -> Option<Self> {
-        let folder = new_folder("litepost-pg-");
+        let folder = new_folder_in_memory("litepost-pg-");
         let data = folder.join("data").display().to_string();
         let root = is_root();
         if root {
