@@ -11,8 +11,15 @@ fn main() {
 
     // The tests of memory use leave out the code of such a build.
     println!("cargo::rustc-check-cfg=cfg(unoptimised)");
-    if std::env::var("OPT_LEVEL").is_ok_and(|level| level == "0") {
+    let is_unoptimised = std::env::var("OPT_LEVEL").is_ok_and(|level| level == "0");
+    if is_unoptimised {
         println!("cargo::rustc-cfg=unoptimised");
+    }
+
+    // Tests start their build thousands of times, and it starts faster without relocations.
+    let is_for_tests = is_unoptimised && std::env::var_os("CARGO_FEATURE_FAILPOINTS").is_some();
+    if is_for_tests && std::env::var("TARGET").is_ok_and(|target| target.ends_with("-linux-gnu")) {
+        println!("cargo::rustc-link-arg=-no-pie");
     }
 
     let given = std::env::var("LITEPOST_COMMIT").ok().filter(|text| !text.is_empty());
