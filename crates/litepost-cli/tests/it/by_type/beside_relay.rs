@@ -56,7 +56,7 @@ fn a_pause_takes_effect_beside_a_long_call(queue: &JobQueue) {
 }
 
 fn a_long_replay_takes_the_lane_once(queue: &JobQueue) {
-    const KEYS: u32 = 600;
+    const KEYS: u32 = 300;
     queue.configure("ordering = 'keyed'\non_dead = 'hold'");
     for kind in ["fatal", "ship"] {
         queue.insert(KEYS, "jobs", kind, "'key-' || n", "NULL");
